@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-from leveret.cli.ctl.command import SUBJECTS
+from leveret.cli.ctl.command import subjects
+from leveret.management.app import all_routes
+from leveret.node.operations.registry import OPERATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -93,8 +95,11 @@ def top_level(path: Path) -> set[str]:
 def entries() -> set[str]:
     """Return the modules that are imported by their names."""
     texts = [path.read_text(encoding="utf-8") for path in [ROOT / "pyproject.toml", *PRODUCT]]
-    verbs = {f"leveret.{module}" for one in SUBJECTS.values() for module in one.modules}
-    return verbs | {found for text in texts for found in ENTRY.findall(text)}
+    functions = [one.run for one in (*OPERATIONS.values(), *all_routes())]
+    functions += [one.callback for commands in subjects().values() for one in commands]
+    return {one.__module__ for one in functions} | {
+        found for text in texts for found in ENTRY.findall(text)
+    }
 
 
 def is_pure(path: Path) -> bool:

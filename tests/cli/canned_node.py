@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import trio
 
-from leveret.node.control_socket import ControlServer
+from leveret.node.doors.socket import ControlServer
 from leveret.node.operations.controls import Arguments, ControlError, Controls
 from leveret.node.operations.replies import (
     ClusterStatus,

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from leveret.cli.ctl.command import LONG, SUBJECTS, ctl
+from leveret.cli.ctl.command import LONG, ctl, subjects
 from leveret.cli.figures import bytes_text, duration_text, rate_text
 from leveret.cli.find import find_node
 from leveret.cli.main import cli
@@ -371,8 +371,7 @@ def test_the_token_is_printed_alone_for_a_file(tmp_path: Path) -> None:
 def test_the_help_describes_every_verb_by_its_subject() -> None:
     text = " ".join(run("--help").output.split())
 
-    for title, subject in SUBJECTS.items():
-        verbs = list(subject.commands().values())
+    for title, verbs in subjects().items():
         assert f" {title}: {verbs[0].name} " in text
         for verb in verbs:
             assert f" {verb.name} {verb.get_short_help_str(LONG)} " in f"{text} "

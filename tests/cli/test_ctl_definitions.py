@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.node.control_socket import LINE_BYTES_MAX
 from leveret.node.definitions import files as definition_files
+from leveret.node.doors.socket import LINE_BYTES_MAX
 from leveret.node.operations.definitions import Imported
 from tests.cli.canned_node import canned_node, recording_node
 

@@ -9,7 +9,7 @@ from collections import Counter
 import trio
 
 from leveret.client import connect
-from leveret.management import lists
+from leveret.node.doors import lists
 from leveret.node.operations import entities
 from leveret.node.operations.admin import Admin
 from tests.support.http_api import managed

@@ -262,7 +262,7 @@ async def test_input_that_people_write_is_taken(autojump_clock) -> None:
 
 
 async def test_a_body_that_is_too_long_is_refused(autojump_clock, monkeypatch) -> None:
-    monkeypatch.setattr("leveret.management.calls.read_body.__defaults__", (100,))
+    monkeypatch.setattr("leveret.node.doors.calls.read_body.__defaults__", (100,))
     async with managed() as here:
         answer = await here.api.call("PUT", "/api/queues/%2F/q", b" " * 101)
 

@@ -7,8 +7,8 @@ from typing import cast
 import trio
 
 from leveret.client import connect
-from leveret.management.calls import Call
 from leveret.management.overview import History
+from leveret.node.doors.calls import Call
 from leveret.node.operations.cluster.overview import PastSeen
 from leveret.node.operations.controls import Controls
 from leveret.node.operations.rates import Past

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from leveret.client import connect
-from leveret.management import lists
+from leveret.node.doors import lists
 from leveret.node.operations import clients, long_lists
 from tests.support.http_api import Api, managed
 

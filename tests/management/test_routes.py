@@ -62,6 +62,7 @@ members         200 GET    /api/aliveness-test/{vhost}
 tagged          200 GET    /api/whoami
 tagged          200 GET    /api/overview
 tagged          200 GET    /api/cluster-name
+administrators  204 PUT    /api/cluster-name
 tagged          200 GET    /api/extensions
 tagged          200 GET    /api/feature-flags
 administrators  204 PUT    /api/feature-flags/{name}/enable
@@ -263,6 +264,7 @@ BODIES: dict[str, Any] = {
         "value": {"type": "transform", "src-queue": "absent", "dest-queue": "other"},
     },
     "PUT /api/global-parameters/{name}": {"value": [1]},
+    "PUT /api/cluster-name": {"name": "x"},
     "PUT /api/vhost-limits/{vhost}/{limit}": {"value": 100},
     "PUT /api/user-limits/{user}/{limit}": {"value": 100},
     "POST /api/users/bulk-delete": {"users": ["x"]},
@@ -348,7 +350,7 @@ async def test_each_route_is_for_whom_it_is_with_rabbitmq(autojump_clock) -> Non
 
 
 def test_each_route_of_the_application_has_a_row() -> None:
-    places = [place for route in app.ROUTES for place in route.places]
+    places = [place for route in app.all_routes() for place in route.places]
     paths = {place.split()[1] for place in places}
 
     assert sorted(ROWS) == sorted(places)

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from leveret.cli.ask import NodeSocket
-from leveret.node.control_socket import (
+from leveret.node.doors.socket import (
     CONNECTIONS_MAX,
     LINE_BYTES_MAX,
     PATH_BYTES_MAX,

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import click
 
-from leveret.cli.ctl.command import LONG, SUBJECTS, ctl
-from leveret.management.app import ROUTES
+from leveret.cli.ctl.command import LONG, ctl, subjects
+from leveret.management.app import all_routes
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 CALLS = {
@@ -33,19 +33,27 @@ CALLS = {
     "Health checks": "health healthchecks aliveness-test",
     "Empty lists": "extensions deprecated-features shovels federation-links",
 }
-"""The first parts of the paths by subject, as the page shows them."""
-ONLY_HERE = re.compile(
-    r".* /(history|logs|cluster/|dead-letters|delayed|policy-matches|processors|tasks"
-    r"|users/\w+/access|exchanges/\w+/\w+/route"
-    r"|queues/\w+/\w+/(history|actions|peek|delayed|move|discard|origins))"
-)
-"""Calls that RabbitMQ does not have."""
+"""The first parts of the paths by subject. Any other first part is a subject of its own."""
+RABBITMQ_WORDS = """
+alarms aliveness-test all-configuration api auth below-node-connection-limit bindings bulk-delete
+certificate-expiration channels checks cluster-name connections consumers contents definitions
+deletion deprecated-features destination detailed e enable exchanges extensions feature-flags
+federation-links get global-parameters hash_password health healthchecks initialized is-in-service
+local-alarms login memory metadata-store node node-is-quorum-critical nodes operator-policies
+overview parameters permissions policies port-listener protection protocol-listener publish queues
+quorum reached-target-cluster-size ready-to-serve-clients rebalance relative shovels source status
+topic-permissions used user-limits username users version vhost-limits vhosts virtual-hosts whoami
+with-data without-permissions
+""".split()  # noqa: SIM905 - easier to read
+"""The words in RabbitMQ's paths. A call with any other word exists only in Leveret."""
 METHODS = ("GET", "PUT", "POST", "DELETE")
+TABLES = re.compile(r"(?:### .*\n\n\| \w+ \| What it does \|\n(?:\|.*\n)+\n)+")
+"""The part of a page that this script writes."""
 
 
-def verb_table(subject: str) -> str:
-    """Return the table of the verbs of `leveret ctl` about a subject."""
-    rows = _verbs(list(SUBJECTS[subject].commands().values()))
+def verb_table(verbs: Sequence[click.Command]) -> str:
+    """Return the table of some verbs of `leveret ctl`."""
+    rows = _verbs(verbs)
     return "\n".join(["| Verb | What it does |", "|---|---|", *rows])
 
 
@@ -59,11 +67,10 @@ def _verbs(verbs: Sequence[click.Command], group: str = "") -> Iterator[str]:
         yield f"| `{usage}` | {verb.get_short_help_str(LONG)} |"
 
 
-def call_table(subject: str) -> str:
-    """Return the table of the calls of the HTTP API about a subject."""
-    firsts = CALLS[subject].split()
+def call_table(firsts: list[str]) -> str:
+    """Return the table of the calls of the HTTP API whose paths begin with one of `firsts`."""
     places: dict[str, list[str]] = {}
-    for route in ROUTES:
+    for route in all_routes():
         for place in route.places:
             method, _, path = place.partition(" /api/")
             if path.split("/")[0] in firsts:
@@ -76,26 +83,39 @@ def call_table(subject: str) -> str:
 
     rows = [
         f"| {', '.join(f'`{place}`' for place in own)} |"
-        f" {text}{' Leveret only.' if ONLY_HERE.match(own[0]) else ''} |"
+        f" {text}{' Leveret only.' if _is_ours(own[0]) else ''} |"
         for text, own in sorted(places.items(), key=order)
     ]
     return "\n".join(["| Call | What it does |", "|---|---|", *rows])
 
 
+def _is_ours(place: str) -> bool:
+    return any(word.islower() and word not in RABBITMQ_WORDS for word in place.split("/")[1:])
+
+
+def call_subjects() -> dict[str, list[str]]:
+    """Return the first parts of all paths by subject."""
+    known = {subject: firsts.split() for subject, firsts in CALLS.items()}
+    firsts = {
+        place.split("/")[2] for one in all_routes() for place in one.places if " /api/" in place
+    }
+    others = sorted(firsts.difference(*known.values()))
+    return known | {first.replace("-", " ").capitalize(): [first] for first in others}
+
+
 def pages() -> dict[Path, str]:
     """Return the pages with these tables as they have to be."""
     tables = {
-        REFERENCE / "ctl.md": {subject: verb_table(subject) for subject in SUBJECTS},
-        REFERENCE / "http-api.md": {subject: call_table(subject) for subject in CALLS},
+        REFERENCE / "ctl.md": {title: verb_table(verbs) for title, verbs in subjects().items()},
+        REFERENCE / "http-api.md": {
+            title: call_table(firsts) for title, firsts in call_subjects().items()
+        },
     }
     written = {}
     for path, by_subject in tables.items():
-        text = path.read_text(encoding="utf-8")
-        for subject, table in by_subject.items():
-            heading = f"### {subject}\n\n"
-            before, _, rest = text.partition(heading)
-            text = before + heading + table + "\n\n" + rest.partition("\n\n")[2]
-        written[path] = text
+        new = "".join(f"### {title}\n\n{table}\n\n" for title, table in by_subject.items())
+        before, after = TABLES.split(path.read_text(encoding="utf-8"))
+        written[path] = before + new + after
     return written
 
 

@@ -12,7 +12,7 @@ from typing import Final, Self, TypeVar
 import trio
 
 from leveret.cli.exits import DataUnusable, Failure, InternalFailure, NodeUnreachable, NotDone
-from leveret.node.control_socket import short_path
+from leveret.node.doors.socket import short_path
 from leveret.node.operations.controls import ControlError, ErrorKind, decode_answer, encode_request
 
 R = TypeVar("R")

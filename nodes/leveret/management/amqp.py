@@ -25,8 +25,7 @@ from leveret.client import (
     connect,
 )
 from leveret.client.address import Address
-
-from .calls import Call, CallError, bad_request, not_found
+from leveret.node.doors.calls import Call, CallError, bad_request, not_found
 
 NAME: Final = "HTTP API"
 WITHIN_S: Final = 10.0

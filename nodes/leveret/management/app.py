@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
@@ -17,28 +18,15 @@ from starlette.responses import Response
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from leveret.node.doors.calls import Call, CallError, answer_json, not_found, takes_json, told
+from leveret.node.doors.http import Route, built_routes
+from leveret.node.doors.lists import Rows, answer_rows, chosen
 from leveret.node.operations.controls import Asker, ControlError, Controls
 from leveret.node.operations.parts import NodeParts
+from leveret.node.operations.registry import find
 
-from . import (
-    clients,
-    definitions,
-    exchanges,
-    health,
-    live,
-    messages,
-    metrics,
-    nodes,
-    overview,
-    queues,
-    tasks,
-    users,
-    websockets,
-)
-from .calls import Call, CallError, answer_json, not_found, takes_json, told
-from .lists import Rows, answer_rows, chosen
+from . import live, metrics, websockets
 from .overview import History
-from .routes import Route, built_routes
 from .sessions import SAFE_METHODS, Sessions, login
 from .task_watches import Watches
 
@@ -46,18 +34,6 @@ log = logging.getLogger(__name__)
 
 PAGE: Final = Path(__file__).parent / "page"
 """The files for browsers."""
-ROUTES: Final = (
-    *built_routes(),
-    *(
-        value
-        for module in (
-            *(clients, definitions, exchanges, health, messages, metrics, nodes, overview),
-            *(queues, tasks, users),
-        )
-        for value in vars(module).values()
-        if isinstance(value, Route)
-    ),
-)
 METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
 GZIP_LEVEL: Final = 1
 """The least work: the node's clients wait for it."""
@@ -79,6 +55,13 @@ HEADERS: Final = (
 """Of every answer that does not say otherwise."""
 
 
+@cache
+def all_routes() -> tuple[Route, ...]:
+    """Return the routes that operations describe, and those in the modules of this package."""
+    written = (one for _, one in find(Route, "leveret.management"))
+    return (*built_routes(), *dict.fromkeys(written))
+
+
 def make_app(parts: NodeParts, controls: Controls, nursery: trio.Nursery) -> ASGIApp:
     """Return the application of one node; what it goes on with between calls runs in `nursery`."""
     logins, history = Sessions(parts), History(controls)
@@ -94,7 +77,7 @@ def make_app(parts: NodeParts, controls: Controls, nursery: trio.Nursery) -> ASG
             log.info("a user changed something through the HTTP API", extra=said)
         return result
 
-    paths = list(_paths(ROUTES, answer))
+    paths = list(_paths(all_routes(), answer))
     paths.append(routing.Route("/api/{rest:path}", _nothing, methods=METHODS))
     watched = _guarded(routing.Router(paths, redirect_slashes=False))
     by_websocket = []
@@ -121,7 +104,7 @@ def make_metrics_app(parts: NodeParts, controls: Controls) -> ASGIApp:
     async def answer(request: Request, route: Route) -> object:
         return await route.answer(Call(request, asker=anybody, controls=controls, parts=parts))
 
-    paths = _paths([one for one in ROUTES if one in vars(metrics).values()], answer)
+    paths = _paths([one for one in all_routes() if one in vars(metrics).values()], answer)
     return _guarded(routing.Router(list(paths), redirect_slashes=False))
 
 

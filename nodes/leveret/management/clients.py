@@ -6,6 +6,9 @@ from typing import Final
 
 from msgspec import convert
 
+from leveret.node.doors.calls import Call, CallError, not_found, unless_gone
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Rows, Shown, fields
 from leveret.node.operations.clients import (
     ChannelSeen,
     ClientSeen,
@@ -17,9 +20,6 @@ from leveret.node.operations.entities import QueueSeen
 from leveret.node.operations.replies import Rates, Totals
 from leveret.node.operations.rights import Tag, check_tag
 
-from .calls import Call, CallError, not_found, unless_gone
-from .lists import Rows, Shown, fields
-from .routes import route
 from .stats import MESSAGE_STATS, counted
 
 CLOSED_BY_USER: Final = "Closed via management plugin"

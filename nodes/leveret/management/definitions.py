@@ -10,6 +10,9 @@ import msgspec
 
 from leveret.node.definitions.contents import DefinitionsError, named
 from leveret.node.definitions.files import batches, decode_definitions
+from leveret.node.doors.calls import Call, bad_request, not_found, read_body
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Rows, Shown, one_of
 from leveret.node.operations.changes import Outcome
 from leveret.node.operations.definitions import export_definitions, import_definitions
 from leveret.node.operations.global_parameters import set_global_parameter
@@ -21,10 +24,6 @@ from leveret.node.operations.processors import (
 )
 from leveret.node.operations.rights import check_tag
 from leveret.processors import COMPONENT
-
-from .calls import Call, bad_request, not_found, read_body
-from .lists import Rows, Shown, one_of
-from .routes import route
 
 
 @route("GET /api/definitions", "GET /api/definitions/{vhost}", "GET /api/all-configuration")

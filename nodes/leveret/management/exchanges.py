@@ -17,6 +17,9 @@ from starlette.responses import Response
 from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import DestinationKind
 from leveret.node.definitions.plain_tables import plain_arguments
+from leveret.node.doors.calls import EMPTY, Call, not_found
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Rows, Shown, fields, one_of
 from leveret.node.operations.entities import (
     BindingSeen,
     ExchangeFlow,
@@ -27,10 +30,7 @@ from leveret.node.operations.entities import (
 from leveret.node.operations.routes import Route, explain_route
 
 from .amqp import channel
-from .calls import EMPTY, Call, not_found
-from .lists import Rows, Shown, fields, one_of
 from .queues import find_queue
-from .routes import route
 
 DEFAULT_EXCHANGE: Final = "amq.default"
 """What paths call the exchange whose name is empty."""

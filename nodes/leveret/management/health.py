@@ -12,14 +12,14 @@ from typing import Final
 from cryptography import x509
 from starlette.responses import Response
 
+from leveret.node.doors.calls import Call, answer_json, bad_request
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Rows, Shown
 from leveret.node.operations.cluster.node import AlarmSeen, alarms, health
 from leveret.node.operations.rights import check_tag
 
 from .amqp import channel
-from .calls import Call, answer_json, bad_request
-from .lists import Rows, Shown
 from .nodes import addresses_of
-from .routes import route
 
 OK: Final[Shown] = {"status": "ok"}
 CHECKS: Final = "GET /api/health/checks"

@@ -17,9 +17,9 @@ from starlette.requests import Request
 from starlette.responses import StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from leveret.node.doors.calls import CallError, bad_request
 from leveret.node.operations.controls import ControlError
 
-from .calls import CallError, bad_request
 from .sessions import Sessions
 
 WATCHED_MAX: Final = 8

@@ -12,16 +12,16 @@ from leveret.amqp import Properties
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.plain import plain_table
 from leveret.client import Message, PublishRefused, Unroutable
+from leveret.node.doors.calls import BODY_BYTES_MAX, Call, bad_request
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Shown
 from leveret.node.operations.controls import ControlError
 from leveret.node.operations.queues.actions import Moved, cancel_delayed, move_messages
 from leveret.node.operations.queues.delayed import list_waiting
 from leveret.node.operations.queues.messages import MessageSeen, list_delayed, peek
 
 from .amqp import channel
-from .calls import BODY_BYTES_MAX, Call, bad_request
 from .exchanges import real_name
-from .lists import Shown
-from .routes import route
 
 GET_MAX: Final = 1000
 """Messages that one call gets."""

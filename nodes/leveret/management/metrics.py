@@ -18,13 +18,13 @@ from prometheus_client.registry import Collector
 from starlette.responses import Response
 
 from leveret.broker.clients.counters import BODY_SIZES
+from leveret.node.doors.calls import Call
+from leveret.node.doors.http import route
 from leveret.node.operations.cluster.overview import NodeDescribed, describe_here
 from leveret.node.operations.queues.counts import QueueFill, count_queues_here
 from leveret.node.operations.replies import GroupHere, Totals
 from leveret.node.operations.rights import check_tag
 
-from .calls import Call
-from .routes import route
 from .stats import DELIVERIES, less
 
 F = TypeVar("F", CounterMetricFamily, GaugeMetricFamily)

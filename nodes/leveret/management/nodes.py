@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from leveret.node.doors.calls import Call, not_found
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Rows, Shown, one_of
 from leveret.node.operations.cluster.node import NodeHealth
 from leveret.node.operations.cluster.overview import NodeDescribed, overview
 from leveret.node.operations.replies import GroupHere, NodeStatus
 
-from .calls import Call, not_found
-from .lists import Rows, Shown, one_of
 from .queues import QUEUE_BYTES
-from .routes import route
 from .stats import counted
 
 CHURN: Final = {

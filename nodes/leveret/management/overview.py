@@ -13,6 +13,9 @@ from typing import Final, cast
 
 import trio
 
+from leveret.node.doors.calls import Call, not_found
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Shown
 from leveret.node.operations.clients import list_clients
 from leveret.node.operations.cluster.leadership import cluster_transfer
 from leveret.node.operations.cluster.overview import PastSeen, history, overview
@@ -24,10 +27,7 @@ from leveret.node.operations.rates import PAST_EVERY_MS, PAST_MAX
 from leveret.node.operations.replies import Transferred
 from leveret.node.operations.rights import has_tag
 
-from .calls import Call, not_found
-from .lists import Shown
 from .nodes import CHURN, contexts_of, listeners_of
-from .routes import route
 from .stats import AGES, DELIVERIES, MESSAGE_STATS, add_past, counted
 
 PAST_S: Final = PAST_EVERY_MS * PAST_MAX // 1000

@@ -11,6 +11,9 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
+from leveret.node.doors.calls import EMPTY, Call, bad_request, not_found
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import PAGE_SIZE, Rows, Shown, fields
 from leveret.node.operations.cluster.leadership import cluster_rebalance
 from leveret.node.operations.cluster.status import cluster_status
 from leveret.node.operations.entities import (
@@ -32,10 +35,7 @@ from leveret.node.operations.rates import PAST_EVERY_MS
 from leveret.node.operations.rights import check_tag
 
 from .amqp import channel
-from .calls import EMPTY, Call, bad_request, not_found
 from .clients import consumers_of
-from .lists import PAGE_SIZE, Rows, Shown, fields
-from .routes import route
 from .stats import AGES, DELIVERIES, add_past, counted, less
 
 RANKS: Final[Mapping[str, Rank]] = {

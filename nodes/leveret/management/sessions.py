@@ -27,13 +27,13 @@ from leveret.broker.password_checks import Guesses
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.catalog.model import Model, User
 from leveret.node.definitions.policies import ENDED_SESSION
+from leveret.node.doors.calls import CallError, answer_json, bad_request, read_body
 from leveret.node.operations.changes import change_all
 from leveret.node.operations.controls import Asker, ControlError
 from leveret.node.operations.parts import NodeParts
 from leveret.node.operations.rights import check_tag
 from leveret.transport.listener import is_loopback
 
-from .calls import CallError, answer_json, bad_request, read_body
 from .visits import visit_of
 
 COOKIE: Final = "leveret_session"

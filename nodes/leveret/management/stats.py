@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from leveret.node.doors.calls import bad_request
+from leveret.node.doors.lists import Shown
 from leveret.node.operations.rates import PAST_EVERY_MS
-
-from .calls import bad_request
-from .lists import Shown
 
 DELIVERIES: Final[Mapping[str, tuple[str, ...]]] = {
     "ack": ("acknowledged",),

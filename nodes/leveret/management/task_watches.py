@@ -20,6 +20,7 @@ import trio
 
 from leveret.broker.access import ResourceRefused
 from leveret.client import Channel, Properties
+from leveret.node.doors.calls import Call, CallError, told
 from leveret.node.operations.controls import ControlError
 from leveret.node.operations.entities import list_queues
 from leveret.node.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, peek
@@ -31,7 +32,6 @@ from leveret.tasks.events import EXCHANGE, QUEUE, State, Worker, events_in, queu
 from leveret.tasks.ids import new_id
 
 from .amqp import channel
-from .calls import Call, CallError, told
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from leveret.client import NotFound, Properties, Unroutable
+from leveret.node.doors.calls import Call, bad_request
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Shown, fields
 from leveret.node.operations.entities import list_queues
 from leveret.tasks import states
 from leveret.tasks.calls.planning import PARTS
@@ -25,9 +28,6 @@ from leveret.tasks.message import Request, encode
 from leveret.tasks.running import told
 
 from .amqp import channel
-from .calls import Call, bad_request
-from .lists import Shown, fields
-from .routes import route
 from .task_watches import Watches, broadcast_message
 
 SHOWN_MAX: Final = 100

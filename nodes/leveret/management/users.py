@@ -7,6 +7,9 @@ import hashlib
 from typing import Any
 
 from leveret.node.definitions.contents import tag_names
+from leveret.node.doors.calls import Call, not_found, unless_gone
+from leveret.node.doors.http import route
+from leveret.node.doors.lists import Rows, Shown, one_of
 from leveret.node.operations.changes import Outcome
 from leveret.node.operations.entities import VirtualHostFill, count_messages
 from leveret.node.operations.limits import (
@@ -32,10 +35,6 @@ from leveret.node.operations.virtual_hosts import (
     trace_on,
     update_vhost_metadata,
 )
-
-from .calls import Call, not_found, unless_gone
-from .lists import Rows, Shown, one_of
-from .routes import route
 
 
 @route("GET /api/whoami")

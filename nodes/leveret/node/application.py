@@ -14,7 +14,7 @@ import trio
 
 from .boot import serve_until
 from .configuration.sections import NodeConfig
-from .control_socket import ControlServer
+from .doors.socket import ControlServer
 from .endpoints import Endpoints
 from .operations.application import resting_controls
 from .outside import REAL, Outside

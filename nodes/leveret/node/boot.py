@@ -41,7 +41,7 @@ from leveret.transport import Address
 from .alarms import Alarms
 from .client_ports import ClientPorts, with_ports
 from .configuration.sections import NodeConfig
-from .control_socket import ControlServer
+from .doors.socket import ControlServer
 from .endpoints import Endpoints
 from .ground import SOFTWARE, Ground, lay_ground
 from .machine.damage import DamagedFolder, put_aside
@@ -63,7 +63,7 @@ from .operations.operation import serve
 from .operations.parts import NodeParts
 from .operations.queue_pasts import QueuePasts
 from .operations.rates import Flows, RateMeter
-from .operations.verbs import OPERATIONS
+from .operations.registry import OPERATIONS
 from .outside import REAL, Outside
 from .start import forget_others, merge_later, register, unless_stopped, until_voters
 

@@ -13,7 +13,7 @@ import trio
 from selenium.webdriver.support.ui import Select
 
 from leveret.client import ClientError, Properties, connect
-from leveret.management.calls import Call
+from leveret.node.doors.calls import Call
 from leveret.node.operations.controls import ControlError
 from leveret.node.operations.operation import Operation
 from leveret.tasks.calls.planning import parts_queue

@@ -13,6 +13,7 @@ from leveret.cli.ctl.target import Target, asks
 from leveret.cli.exits import NodeUnreachable, NotDone
 from leveret.node.operations.application import ApplicationState
 
+SUBJECT: Final = "Nodes and cluster"
 WITHIN_S: Final = 60.0
 LOOK_S: Final = 0.2
 

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import click
 import trio
@@ -30,6 +30,7 @@ from leveret.node.restoring import restore as do_restore
 from leveret.storage import RealDisk, StorageError, SyncFailed
 from leveret.transport.security import sync_folder
 
+SUBJECT: Final = "Definitions and back-ups"
 R = TypeVar("R")
 
 

@@ -12,13 +12,13 @@ import trio
 from rich.progress import Progress
 
 from leveret.cli.ask import ask_node, ask_once
-from leveret.cli.ctl.building import help_of
 from leveret.cli.ctl.options import node_options, print_json
 from leveret.cli.ctl.tables import cluster_tables, copies_table, new_console, rebalanced_table
 from leveret.cli.exits import InternalFailure, NotDone
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node
 from leveret.cli.say import say
+from leveret.node.doors.cli import help_of
 from leveret.node.operations.cluster.leadership import cluster_rebalance, cluster_transfer
 from leveret.node.operations.cluster.membership import cluster_add, cluster_remove, cluster_token
 from leveret.node.operations.cluster.status import cluster_status
@@ -35,6 +35,7 @@ from leveret.node.operations.replies import (
     Transferred,
 )
 
+SUBJECT: Final = "Nodes and cluster"
 LOOK_EVERY_S: Final = 0.5
 GONE_WITHIN_S: Final = 120.0
 

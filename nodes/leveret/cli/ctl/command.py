@@ -2,100 +2,56 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final
 
 import click
 
-from leveret.cli.ctl.building import commands_of
-from leveret.node.operations.operation import Operation
+from leveret.cli.ctl.target import asks
+from leveret.node.doors.cli import commands_of
+from leveret.node.operations.registry import OPERATIONS, find, subject_of
 
 LONG: Final = 1000
 """Longer than any name or description, so that none is cut."""
+FIRST: Final = ("Nodes", "Queues", "Messages", "Users", "Virtual", "Policies", "Definitions")
+"""The help begins with the subjects whose headings start with these words."""
 
 
-class Subject(NamedTuple):
-    """Verbs that the help shows together, and the modules that have them."""
-
-    modules: tuple[str, ...]
-    verbs: tuple[str, ...]
-
-    def commands(self) -> dict[str, click.Command]:
-        """Import the verbs; only those of the subject that is used, for a quick start."""
-        found: dict[str, click.Command] = {}
-        for module in self.modules:
-            for one in vars(import_module(f"leveret.{module}")).values():
-                if isinstance(one, Operation):
-                    found |= {command.name or "": command for command in commands_of(one)}
-                elif isinstance(one, click.Command):
-                    found[one.name or ""] = one
-        return {verb: found[verb] for verb in self.verbs}
+def _commands() -> Iterator[tuple[str, click.Command]]:
+    """Yield each command with its module's name; those with their own code are imported last."""
+    for operation in OPERATIONS.values():
+        for command in commands_of(operation, asks):
+            yield operation.run.__module__, command
+    inner: set[click.Command] = {ctl}
+    for module, command in find(click.Command, "leveret.cli.ctl"):
+        if command not in inner:
+            inner |= {command, *getattr(command, "commands", {}).values()}
+            described = OPERATIONS.get(command.name or "")
+            yield described.run.__module__ if described else module.__name__, command
 
 
-def _subject(modules: str, verbs: str) -> Subject:
-    return Subject(tuple(modules.split()), tuple(verbs.split()))
-
-
-SUBJECTS: Final = {
-    "Nodes and cluster": _subject(
-        "cli.ctl.cluster cli.ctl.node cli.ctl.application node.operations.cluster.node "
-        "node.operations.global_parameters",
-        "status cluster alarms set_vm_memory_high_watermark stop_app start_app "
-        "reload_certificates set_cluster_name",
-    ),
-    "Queues, exchanges and clients": _subject(
-        "cli.ctl.lists node.operations.entities node.operations.clients",
-        "list_queues list_exchanges list_bindings list_connections list_channels list_consumers "
-        "close_connection close_all_connections purge_queue delete_queue",
-    ),
-    "Messages": _subject(
-        "cli.ctl.queues node.operations.queues.actions",
-        "peek list_delayed cancel_delayed pause_queue resume_queue move_messages",
-    ),
-    "Users and permissions": _subject(
-        "cli.ctl.users node.operations.users node.operations.topic_permissions",
-        "add_user delete_user change_password clear_password authenticate_user set_user_tags "
-        "list_users set_permissions clear_permissions list_permissions list_user_permissions "
-        "set_topic_permissions clear_topic_permissions list_topic_permissions "
-        "list_user_topic_permissions",
-    ),
-    "Virtual hosts and limits": _subject(
-        "cli.ctl.lists node.operations.limits node.operations.virtual_hosts",
-        "add_vhost update_vhost_metadata enable_vhost_deletion_protection "
-        "disable_vhost_deletion_protection delete_vhost list_vhosts trace_on trace_off "
-        "set_vhost_limits clear_vhost_limits list_vhost_limits set_user_limits clear_user_limits "
-        "list_user_limits",
-    ),
-    "Policies and processors": _subject(
-        "cli.ctl.lists node.operations.policies node.operations.processors",
-        "set_policy clear_policy list_policies set_operator_policy clear_operator_policy "
-        "list_operator_policies set_processor clear_processor list_processors",
-    ),
-    "Definitions and back-ups": _subject(
-        "cli.ctl.definitions cli.ctl.backup",
-        "export_definitions import_definitions backup restore",
-    ),
-}
-"""All verbs, as the help shows them."""
+def subjects() -> dict[str, list[click.Command]]:
+    """Return all commands under the headings of the help, each list in alphabetical order."""
+    found: dict[str, list[click.Command]] = {}
+    for module, command in sorted(_commands(), key=lambda pair: pair[1].name or ""):
+        found.setdefault(subject_of(module), []).append(command)
+    first = [title for word in FIRST for title in found if title.startswith(word)]
+    return {title: found[title] for title in (*first, *sorted(found))}
 
 
 class _Verbs(click.Group):
-    """The verbs by their subjects, each with its whole description."""
+    """Lists the commands by subject, each with its whole description."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [verb for subject in SUBJECTS.values() for verb in subject.verbs]
+        return [one.name or "" for commands in subjects().values() for one in commands]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        for subject in SUBJECTS.values():
-            if cmd_name in subject.verbs:
-                return subject.commands()[cmd_name]
-        return None
+        return next((one for _, one in _commands() if one.name == cmd_name), None)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, subject in SUBJECTS.items():
+        for title, commands in subjects().items():
             with formatter.section(title):
-                commands = subject.commands().items()
-                rows = [(verb, command.get_short_help_str(LONG)) for verb, command in commands]
+                rows = [(one.name or "", one.get_short_help_str(LONG)) for one in commands]
                 formatter.write_dl(rows, col_max=LONG)
 
 

@@ -10,13 +10,13 @@ from typing import Any, Final
 import click
 import msgspec
 
-from leveret.cli.ctl.building import help_of
 from leveret.cli.ctl.options import json_text, print_json
 from leveret.cli.ctl.target import Target, asks
 from leveret.cli.exits import BadConfiguration, NotDone
 from leveret.cli.say import say
 from leveret.node.definitions.contents import Definitions, DefinitionsError, Start, named
 from leveret.node.definitions.files import batches, decode_definitions
+from leveret.node.doors.cli import help_of
 from leveret.node.operations.definitions import Imported, export_definitions, import_definitions
 from leveret.node.visible import visible
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import click
 
-from leveret.cli.ctl.building import help_of
-from leveret.cli.ctl.target import VHOST, Target, asks, rows_of
+from leveret.cli.ctl.target import VHOST, Target, asks
+from leveret.node.doors.cli import help_of
 from leveret.node.operations.clients import (
     ChannelSeen,
     Closed,
@@ -22,6 +22,7 @@ from leveret.node.operations.entities import BindingSeen, ExchangeSeen, QueueSee
 from leveret.node.operations.limits import list_user_limits, list_vhost_limits
 from leveret.node.operations.processors import list_processors
 
+SUBJECT: Final = "Queues, exchanges and clients"
 PROCESSORS: Final = ("vhost", "name", "type", "source", "state", "node", "processed", "failed")
 COUNTS: Final = frozenset(
     {
@@ -66,7 +67,7 @@ def _list_queues(*, target: Target, vhost: str, columns: tuple[str, ...]) -> Non
         "leader",
     )
     listed = target.do(list_queues, vhost=vhost, counts=not COUNTS.isdisjoint(chosen))
-    target.show(rows_of(listed.rows), chosen)
+    target.show(listed.rows, chosen)
     target.warn_of(listed.silent, "the counts of some queues are missing in the list")
 
 
@@ -93,7 +94,7 @@ def list_connections(*, target: Target, columns: tuple[str, ...]) -> None:
     chosen = columns or ("pid", "user", "peer_host", "peer_port", "state", "channels")
     if not columns and target.is_for_people:
         chosen = (*chosen, "protocol", "user_provided_name")
-    target.show(rows_of([client.connection for client in listed.rows]), chosen)
+    target.show([client.connection for client in listed.rows], chosen)
     target.warn_of(listed.silent, "some connections are missing in the list")
 
 
@@ -113,7 +114,7 @@ def list_channels(*, target: Target, columns: tuple[str, ...]) -> None:
       leveret ctl list_channels pid confirm prefetch_count
     """  # noqa: D301
     listed = target.do(list_clients)
-    rows = rows_of([channel for client in listed.rows for channel in client.channels])
+    rows = [channel for client in listed.rows for channel in client.channels]
     target.show(rows, columns or ("pid", "user", "consumer_count", "messages_unacknowledged"))
     target.warn_of(listed.silent, "some channels are missing in the list")
 
@@ -136,7 +137,7 @@ def list_consumers(*, target: Target, vhost: str, columns: tuple[str, ...]) -> N
     """  # noqa: D301
     listed = target.do(list_clients)
     consumers = [consumer for client in listed.rows for consumer in client.consumers]
-    rows = rows_of([consumer for consumer in consumers if consumer.vhost == vhost])
+    rows = [consumer for consumer in consumers if consumer.vhost == vhost]
     default = ("queue_name", "channel_pid", "consumer_tag", "ack_required", "prefetch_count")
     target.show(rows, columns or default)
     target.warn_of(listed.silent, "some consumers are missing in the list")
@@ -182,5 +183,5 @@ def _list_user_limits(*, target: Target, user: str | None) -> None:
 def _list_processors(*, target: Target, vhost: str) -> None:
     listed = target.do(list_processors, vhost=vhost)
     more = ("published", "last_error", "definition") if target.as_json else ()
-    target.show(rows_of(listed.rows), (*PROCESSORS, *more))
+    target.show(listed.rows, (*PROCESSORS, *more))
     target.warn_of(listed.silent, "the statistics of some processors are missing in the list")

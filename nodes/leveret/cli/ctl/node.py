@@ -7,13 +7,13 @@ from pathlib import Path
 import click
 
 from leveret.cli.ask import ask_once
-from leveret.cli.ctl.building import help_of
 from leveret.cli.ctl.options import node_options, print_json
 from leveret.cli.ctl.tables import node_table
 from leveret.cli.ctl.target import Target, asks
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node
 from leveret.node.configuration.units import WATERMARK
+from leveret.node.doors.cli import help_of
 from leveret.node.operations.cluster.node import set_vm_memory_high_watermark, status
 from leveret.node.operations.replies import NodeStatus
 

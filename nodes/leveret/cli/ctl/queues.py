@@ -10,8 +10,8 @@ import click
 import msgspec
 
 from leveret.broker.queues.actions.peeking import PEEK_MAX
-from leveret.cli.ctl.building import help_of
 from leveret.cli.ctl.target import VHOST, Target, asks
+from leveret.node.doors.cli import help_of
 from leveret.node.operations.operation import Operation
 from leveret.node.operations.queues.actions import Moved, cancel_delayed, move_messages
 from leveret.node.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, list_delayed, peek

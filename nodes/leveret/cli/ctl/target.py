@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import wraps
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
@@ -67,9 +67,9 @@ class Target:
         elif not self._is_quiet:
             say(visible(text))
 
-    def show(self, rows: Sequence[Mapping[str, object]], columns: Sequence[str]) -> None:
+    def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
         """Print rows: a table, or JSON, or lines with tabs and without headings."""
-        chosen = [{column: row.get(column) for column in columns} for row in rows]
+        chosen = [{name: row.get(name) for name in columns} for row in msgspec.to_builtins(rows)]
         if self.as_json:
             print_json(chosen)
         elif self._is_quiet:
@@ -108,11 +108,6 @@ def asks(command: Callable[..., None]) -> Callable[..., None]:
         command(target=target, **arguments)
 
     return with_target
-
-
-def rows_of(replies: Sequence[object]) -> list[dict[str, object]]:
-    """Return what a node listed as rows of columns."""
-    return [msgspec.to_builtins(reply) for reply in replies]
 
 
 def _cell(value: object) -> str:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from leveret.cli.ctl.building import help_of, secret
 from leveret.cli.ctl.target import Target, asks
+from leveret.node.doors.cli import help_of, secret
 from leveret.node.operations.users import authenticate_user
 
 

@@ -1,6 +1,6 @@
-"""All that an operator can do with a node, and that nodes ask of each other.
+"""Everything that an operator can do with a node, and that nodes ask of each other.
 
-A request on the control socket is a JSON object in one line, `{"do": "cluster status", …}`; its
-answer is one line, `{"ok": …}` or `{"error": {"kind": …, "text": …, "remedy": …}}`. Each thing that
-can be asked for is one function, described by `operation`. `verbs` gathers them.
+Each operation is one function, marked with `@operation`. To add one, put it into any module of
+this package: `registry` finds it, and the `doors` offer it on the control socket, over HTTP and in
+`leveret ctl`. A module's `SUBJECT` is the heading under which the help lists its commands.
 """

@@ -25,6 +25,7 @@ from .operation import operation
 from .replies import Listed
 from .rights import OwnClients
 
+SUBJECT: Final = "Queues, exchanges and clients"
 if TYPE_CHECKING:
     from leveret.broker.connections.listener import Client
 

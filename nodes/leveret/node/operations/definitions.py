@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -17,6 +18,8 @@ from .controls import ControlError
 from .operation import operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR
+
+SUBJECT: Final = "Definitions and back-ups"
 
 
 class Imported(msgspec.Struct, frozen=True, kw_only=True):

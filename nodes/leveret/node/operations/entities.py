@@ -36,6 +36,7 @@ from .queues.leaders import ask_actor, find_queue, no_queue
 from .replies import Listed
 from .rights import IN_VHOSTS, OF_VHOSTS, AsClients
 
+SUBJECT: Final = "Queues, exchanges and clients"
 TELL_WITHIN_S: Final = 4.0
 COUNTED_MAX: Final = 1_000
 """Queues that are counted exactly to be ranked, which takes up to a tenth of a millisecond each."""

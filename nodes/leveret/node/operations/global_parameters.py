@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -22,6 +22,8 @@ from .controls import ControlError
 from .operation import operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR, POLICYMAKER
+
+SUBJECT: Final = "Nodes and cluster"
 
 
 class GlobalParameterSeen(msgspec.Struct, frozen=True, kw_only=True):

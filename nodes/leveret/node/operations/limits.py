@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -22,6 +22,8 @@ from .controls import ControlError
 from .operation import VirtualHost, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR, MANAGEMENT, OF_VHOSTS
+
+SUBJECT: Final = "Virtual hosts and limits"
 
 
 class VirtualHostLimitsSeen(msgspec.Struct, frozen=True, kw_only=True):

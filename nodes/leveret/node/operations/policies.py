@@ -24,6 +24,7 @@ from .operation import JsonObject, Option, VirtualHost, Where, operation
 from .parts import NodeParts
 from .rights import IN_VHOSTS, OnPolicies
 
+SUBJECT: Final = "Policies and processors"
 HARD_NAMES_MAX: Final = 100
 """Names for which a new policy's pattern may be given up: all nodes try all at once, and each such
 name takes milliseconds."""

@@ -22,6 +22,7 @@ from .parts import NodeParts
 from .replies import Listed
 from .rights import InVirtualHosts
 
+SUBJECT: Final = "Policies and processors"
 TELL_WITHIN_S: Final = 3.0
 
 

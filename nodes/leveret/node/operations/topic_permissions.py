@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -16,6 +16,8 @@ from .operation import VirtualHost, Where, Word, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR
 from .users import check_patterns
+
+SUBJECT: Final = "Users and permissions"
 
 
 class TopicPermissionSeen(msgspec.Struct, frozen=True, kw_only=True):

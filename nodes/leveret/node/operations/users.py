@@ -21,6 +21,7 @@ from .operation import Secret, VirtualHost, Where, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR
 
+SUBJECT: Final = "Users and permissions"
 SALT_BYTES: Final = 16
 NewPassword = Annotated[str, Secret(is_new=True)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from operator import attrgetter
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -18,6 +18,7 @@ from .operation import Option, VirtualHost, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR, InVirtualHosts
 
+SUBJECT: Final = "Virtual hosts and limits"
 Description = Annotated[str | None, Option("What the virtual host is for.", metavar="TEXT")]
 Tags = Annotated[list[str] | None, Option("Tags, separated by commas.", metavar="TAG,…")]
 DefaultQueueType = Annotated[

@@ -24,6 +24,8 @@ from leveret.transport import NodeId
 
 from .naming import find_member, no_room
 
+SUBJECT: Final = "Nodes and cluster"
+
 
 @operation(right=MONITORING)
 async def status(parts: NodeParts) -> NodeStatus:

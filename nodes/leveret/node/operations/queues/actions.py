@@ -26,6 +26,7 @@ from leveret.node.operations.rights import OnQueues
 
 from .leaders import act_here, ask_leader, find_queue
 
+SUBJECT: Final = "Messages"
 MOVE_FOR_S: Final = 4.0
 """One request moves messages for so long; the next one goes on."""
 

@@ -24,6 +24,7 @@ from leveret.transport import NodeId
 
 from .leaders import act_here, ask_leader, find_queue
 
+SUBJECT: Final = "Messages"
 BODY_BYTES_MAX: Final = 4096
 """Of one message in an answer."""
 TELL_WITHIN_S: Final = 2.0

@@ -1,7 +1,8 @@
-"""The control socket: who may open the node's data folder may ask it things.
+"""The control socket: anyone who can open the node's data folder can send it requests.
 
-Bounded in everything: connections, the length of a line, the time for a line, for the answer and
-for taking it. Whatever comes in is answered with a line, or hung up on.
+A request is a JSON object in one line, `{"do": "cluster status", …}`. Its answer is one line,
+`{"ok": …}` or `{"error": {"kind": …, "text": …, "remedy": …}}`. The number of connections, the
+length of a line and all waits are limited.
 
 The system allows about a hundred bytes for the path of a Unix socket, and data folders may be
 deeper. On Linux the folder is then reached through its descriptor, elsewhere from the current
@@ -22,7 +23,7 @@ from typing import Final
 
 import trio
 
-from .operations.controls import ControlError, Controls, encode_error
+from leveret.node.operations.controls import ControlError, Controls, encode_error
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from starlette.responses import Response
 
 from leveret.node.operations.changes import New, Outcome
 from leveret.node.operations.operation import JsonObject, Operation, Variant
+from leveret.node.operations.registry import OPERATIONS
 from leveret.node.operations.replies import Listed
 from leveret.node.operations.rights import Tag, check_tag
-from leveret.node.operations.verbs import OPERATIONS
 
 from .calls import Call
 from .lists import Rows, one_of

@@ -5,21 +5,37 @@ from __future__ import annotations
 import inspect
 import json
 import sys
-from collections.abc import Callable, Iterator
-from typing import Any, Literal, get_args, get_origin
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Literal, Protocol, get_args, get_origin
 
 import click
 import msgspec
 
-from leveret.cli.ctl.target import Target, asks, rows_of
 from leveret.node.operations.operation import Operation, Option, Secret, Variant, Word, option_of
 
 
-def commands_of(operation: Operation[..., Any]) -> Iterator[click.Command]:
-    """Yield its commands: one that asks a node to do it and prints what it said, and variants."""
+class Terminal(Protocol):
+    """How a command reaches the node that the user chose, and prints its reply."""
+
+    def do(self, operation: Operation[..., Any], **arguments: object) -> Any:  # noqa: ANN401 - any reply
+        """Run an operation on the node, and return its reply."""
+
+    def say(self, reply: object, text: str) -> None:
+        """Print what a change did."""
+
+    def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
+        """Print these columns of a list."""
+
+
+Connect = Callable[[Callable[..., None]], Callable[..., None]]
+"""Adds the options that choose a node to a command, and passes it a `Terminal` as `target`."""
+
+
+def commands_of(operation: Operation[..., Any], connect: Connect) -> Iterator[click.Command]:
+    """Yield the commands of an operation, if its description says what they print."""
     if operation.said or operation.columns:
         for variant in operation.variants:
-            yield _command(operation, variant)
+            yield _command(operation, variant, connect)
 
 
 def help_of(text: str) -> str:
@@ -27,12 +43,12 @@ def help_of(text: str) -> str:
     return text.replace("\nColumns:", "\n\b\nColumns:").replace("\nExamples:", "\n\b\nExamples:")
 
 
-def _command(operation: Operation[..., Any], variant: Variant) -> click.Command:
-    @asks
-    def run(*, target: Target, columns: tuple[str, ...] = (), **arguments: object) -> None:
+def _command(operation: Operation[..., Any], variant: Variant, connect: Connect) -> click.Command:
+    @connect
+    def run(*, target: Terminal, columns: tuple[str, ...] = (), **arguments: object) -> None:
         reply = target.do(operation, **arguments, **variant.fixed)
         if operation.columns:
-            target.show(rows_of(reply), columns or operation.columns)
+            target.show(reply, columns or operation.columns)
         elif callable(variant.said):
             target.say(reply, variant.said(reply, arguments))
         else:
