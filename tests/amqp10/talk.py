@@ -119,7 +119,9 @@ class Client:
 
     async def attach(self, address: str | None, handle: int = 0) -> Attach:
         """Attach a link to publish on."""
-        await self.say(Attach(f"to {address}", handle, False, target=Target(address)))
+        link = Attach(f"to {address}", handle, False, source=Source(), target=Target(address))
+        link.initial_delivery_count = 0
+        await self.say(link)
         return await self.expect(Attach)
 
     async def receive_from(self, address: str, handle: int = 0, **options: Any) -> Attach:

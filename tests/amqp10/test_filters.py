@@ -1,4 +1,4 @@
-"""Which messages of a stream a client gets: SQL, and filters by properties."""
+"""Which messages a client gets: SQL, and filters by properties."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.amqp10.filters import take_filters
+from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp10.filters import compile_selector, take_selector
+from leveret.amqp10.messages import converted
 from leveret.amqp10.sql import SQL_MAX, SqlError, compile_sql
 from leveret.amqp10.values import Described, Symbol
+from tests.amqp10.talk import message
 
 FIELDS = {
     ("h", "priority"): 4,
@@ -19,6 +22,7 @@ FIELDS = {
     ("a", "is_new"): True,
     ("a", "key"): b"\x01\xff",
     ("a", "odd name"): "x",
+    ("a", "list"): [1, "x"],
     ("a", "text"): "10%_a",
 }
 
@@ -62,6 +66,7 @@ def test_a_true_condition_wants_the_message(condition: str) -> None:
         "count",
         "count = '5'",
         "is_new = 1",
+        "list < list",
         "text LIKE '%a%a'",
     ],
 )
@@ -147,10 +152,19 @@ def test_any_text_is_a_condition_or_refused(text: str) -> None:
 def test_filters_look_at_fields(descriptor: str, value: object, is_wanted: bool) -> None:
     given = {"any": Described(Symbol(descriptor), value)}
 
-    taken, wants = take_filters(given, {}, lambda: 0)
+    sent = converted(
+        message(
+            b"",
+            properties=["m'1", None, None, "order.new"],
+            application={"count": 5, "is_new": True, "text": "10%_a"},
+        )
+    )
+    record = memoryview(encode_record(encode_route("", "q"), sent.header, sent.body))
 
-    assert wants is not None
-    assert (given, is_wanted) == (taken, wants(FIELDS))
+    taken, selector = take_selector(given, lambda: 0)
+
+    assert selector is not None
+    assert (given, is_wanted) == (taken, compile_selector(selector, lambda: 0)(record))
 
 
 def test_filters_that_mean_nothing_are_not_in_force() -> None:
@@ -161,4 +175,4 @@ def test_filters_that_mean_nothing_are_not_in_force() -> None:
         "d": "x",
     }
 
-    assert ({}, None) == take_filters(wrong, {}, lambda: 0)
+    assert ({}, None) == take_selector(wrong, lambda: 0)

@@ -17,6 +17,7 @@ from leveret.actors import Actor, Ref, Supervisor, Timers, supervise
 from leveret.amqp import ClientConnection, ServerConnection, spec
 from leveret.amqp.events import Event, MethodReceived
 from leveret.amqp.method import Method
+from leveret.amqp10.filters import compile_selector
 from leveret.broker.access import Access
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
@@ -285,6 +286,7 @@ class Lab:
         self.timers = Timers()
         policies = Policies(self.catalog.model)
         self.directory = Directory(
+            compile_selector=compile_selector,
             node=1,
             boot=1,
             catalog=self.catalog,

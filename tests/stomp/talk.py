@@ -34,7 +34,7 @@ def read(data: bytes) -> tuple[Said | None, bytes]:
     head, blank, rest = data.partition(b"\n\n")
     if not blank:
         return None, data
-    command, *lines = head.decode().split("\n")
+    command, *lines = head.decode(errors="replace").split("\n")
     headers = dict(map(unescape, line.split(":", 1)) for line in lines)
     size = int(headers.pop("content-length", 0))
     if len(rest) <= size:

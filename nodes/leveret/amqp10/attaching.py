@@ -12,7 +12,7 @@ from leveret.broker.stream_arguments import is_stream
 
 from .addresses import Route, parse_source, parse_target, queue_address
 from .errors import INVALID_FIELD, NOT_IMPLEMENTED, Failure
-from .filters import take_filters
+from .filters import compile_selector, take_selector, take_stream_filters
 from .performatives import Source, Target
 from .values import Described, Int, Symbol, ULong
 
@@ -96,11 +96,13 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
     if isinstance(priority, Int):
         arguments["x-priority"] = int(priority)
     # The client finds in the answer which of its filters are in force.
-    given, source.filter = source.filter or {}, None
+    given, now_ms = source.filter or {}, channel.services.directory.now_ms
+    taken, selector = take_selector(given, now_ms)
     if link.is_stream:
-        now_ms = channel.services.directory.now_ms
-        taken, link.wants = take_filters(given, arguments, now_ms)
-        source.filter = taken or None
+        taken |= take_stream_filters(given, arguments)
+        if selector is not None:
+            link.wants, selector = compile_selector(selector, now_ms), None
+    source.filter = taken or None
     method = spec.BasicConsume(
         queue=link.queue,
         consumer_tag=link.tag,
@@ -108,7 +110,7 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
         arguments=arguments,
     )
     channel.prefetch = STREAM_WINDOW if link.is_stream else 0
-    await consumers.consume(channel, method)
+    await consumers.consume(channel, method, selector=selector)
 
 
 async def _make_node(channel: ChannelState, link: Outgoing, source: Source) -> None:

@@ -127,6 +127,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             case Asked():
                 if self._is_open:
                     self._touched[CHANNEL] = self.channel
+                    self._take_offered()  # while the link still has its credit
                     self._consuming.asked(message)
             case Replies():
                 link = self._links.get(message.consumer.tag)

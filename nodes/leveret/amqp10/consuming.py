@@ -96,12 +96,12 @@ class Consuming:
                 await trio.sleep(ASK_AGAIN_S)
                 continue
             queue = self._host.services.catalog.model.queue_by_uid(entry.uid)
-            before, counts = link.delivery_count, None
+            before, counts = (link.delivery_count, link.skipped), None
             with suppress(AmqpError, QueueFailed):  # without a leader it can give nothing
                 if queue is not None:
-                    counts = await ask(channel, queue, Count())
+                    counts = await ask(channel, queue, Count(entry.consumer))
             available = counts.ready if counts else 0
-            silences = silences + 1 if before == link.delivery_count else 0
+            silences = silences + 1 if before == (link.delivery_count, link.skipped) else 0
             if not drains or not available or not link.credit or silences >= ASKS_MAX:
                 break
             await trio.sleep(ASK_AGAIN_S)

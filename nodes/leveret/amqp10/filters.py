@@ -1,8 +1,7 @@
-"""What a client wants of a queue, by the filters in a link's source.
+"""The filters in the source of a link, which say what messages its client wants.
 
-A queue takes those that AMQP 0-9-1 has, too, as arguments of the consumer.  The others are for
-streams alone, and looked at here, before a message is written: no other consumer misses what is
-left out.
+Filters by properties and in SQL become the consumer's *selector*. A queue's leader applies it, so
+that other consumers get the remaining messages. For a stream, the consumer's own node applies it.
 """
 
 from __future__ import annotations
@@ -12,12 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.broker.stream_arguments import FILTER, MATCH_UNFILTERED, OFFSET
 
+from .errors import RESOURCE_LIMIT, Failure
+from .messages import fields_of
 from .sql import SqlError, compile_sql
 from .tables import put
-from .values import Described
+from .values import Described, decode, encode
 
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
+    from leveret.broker.queues.seams import Selector
 
     from .sql import Fields
 
@@ -38,36 +40,70 @@ _BY_FIELDS: Final[dict[object, str]] = {
 }
 """The sections whose fields are compared, by descriptor."""
 _SQL: Final[tuple[object, ...]] = ("amqp:sql-filter", 0x120)
+FILTERS_MAX: Final = 8
+"""Of one link: the leader of a queue has to apply all of them to each message."""
 
 
-def take_filters(
-    given: Mapping[object, object], arguments: dict[str, Value], now_ms: Callable[[], int]
-) -> tuple[dict[object, object], Wants | None]:
-    """Return the filters of a stream that are in force, and what looks at its messages.
-
-    arguments: takes what the stream looks at itself.
-    """
+def take_stream_filters(
+    given: Mapping[object, object], arguments: dict[str, Value]
+) -> dict[object, object]:
+    """Add the filters that only streams have to the consumer's `arguments`, and return them."""
     taken: dict[object, object] = {}
-    parts: list[Wants] = []
     for name, wanted in given.items():
-        value = wanted.value if isinstance(wanted, Described) else wanted
         if isinstance(name, str) and name in _ARGUMENTS:
-            put(arguments, _ARGUMENTS[name], value)
-        elif isinstance(wanted, Described) and isinstance(wanted.descriptor, int | str):
-            part = _part(wanted.descriptor, value, now_ms)
-            if part is None:
-                continue
-            parts.append(part)
-        else:
-            continue
-        taken[name] = wanted
-    if not parts:
-        return taken, None
-    return taken, lambda fields: all(part(fields) for part in parts)
+            put(
+                arguments,
+                _ARGUMENTS[name],
+                wanted.value if isinstance(wanted, Described) else wanted,
+            )
+            taken[name] = wanted
+    return taken
+
+
+def take_selector(
+    given: Mapping[object, object], now_ms: Callable[[], int]
+) -> tuple[dict[object, object], bytes | None]:
+    """Return the valid filters by properties and in SQL, and their selector if there are any.
+
+    Raises:
+        Failure: there are too many filters.
+    """
+    if len(given) > FILTERS_MAX:
+        raise Failure(RESOURCE_LIMIT, f"a link can have at most {FILTERS_MAX} filters")
+    taken = {
+        name: wanted
+        for name, wanted in given.items()
+        if isinstance(wanted, Described)
+        and _part(wanted.descriptor, wanted.value, now_ms) is not None
+    }
+    if not taken:
+        return {}, None
+    # A queue remembers what didn't match a selector. If time matters, each link starts afresh.
+    is_timed = any(isinstance(one.value, str) and "UTC" in one.value for one in taken.values())
+    return {**taken}, encode([list(taken.values()), now_ms() if is_timed else None])
+
+
+def compile_selector(source: bytes, now_ms: Callable[[], int]) -> Selector:
+    """Return the test for stored messages that `take_selector` has described as `source`."""
+    filters, *_ = decode(source)[0]
+    # A node of a later release may send a filter that is unknown here. It matches nothing.
+    parts = [_part(one.descriptor, one.value, now_ms) or _nothing for one in filters]
+
+    def wants(record: memoryview) -> bool:
+        fields = fields_of(record)
+        return all(part(fields) for part in parts)
+
+    return wants
+
+
+def _nothing(_: Fields) -> bool:
+    return False
 
 
 def _part(descriptor: object, value: object, now_ms: Callable[[], int]) -> Wants | None:
     """Return what one filter means; None: it is not known, or not valid."""
+    if not isinstance(descriptor, int | str):
+        return None
     if descriptor in _SQL and isinstance(value, str):
         try:
             return compile_sql(value, now_ms)
@@ -77,6 +113,8 @@ def _part(descriptor: object, value: object, now_ms: Callable[[], int]) -> Wants
     if section is None or not isinstance(value, dict) or not 0 < len(value) <= FIELDS_MAX:
         return None
     if not all(isinstance(name, str) for name in value):
+        return None
+    if any(isinstance(one, list | dict | Described) for one in value.values()):
         return None
     wanted = {
         (section, name.replace("-", "_") if section == "p" else str(name)): one

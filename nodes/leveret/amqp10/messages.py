@@ -16,6 +16,7 @@ clients of AMQP 1.0 get what was sent.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -85,6 +86,9 @@ _ORDERS: Final = frozenset({"CC", "BCC", "x-delay"})
 """Headers that have the broker do something: an application-property is no order."""
 _MQTT: Final = "x-mqtt-"
 _RESPONSE_TOPIC: Final = "x-reply-to-topic"
+
+_Bare = tuple[list[object], dict[str, object]]
+"""The properties and the application-properties of a message."""
 
 
 class Converted(NamedTuple):
@@ -192,7 +196,7 @@ def _tail(head: bytes, is_encoded: bool) -> tuple[bytes, str | None, bytes | Non
     if is_encoded:
         values["type"] = ENCODED
     if kept:
-        again = _bare(Properties(headers=headers or None, **values))
+        again = _bare(Properties(**values), headers)
         if again != _canonical(found):
             headers[SECTIONS] = kept
     try:
@@ -290,28 +294,27 @@ def octets_of(record: bytes, *, redelivered: bool) -> bytes:
     return head + section(_DATA, body)
 
 
-def fields_of(record: bytes) -> dict[tuple[str, str], object]:
+def fields_of(record: bytes | memoryview) -> Mapping[tuple[str, str], object]:
     """Return what filters look at: the fields of a stored message, by section and name."""
-    found: dict[tuple[str, str], object] = {}
     header_at, body_at = places_of(record)
-    tail = record[header_at + _SIZE_END : body_at]
-    make = _head if len(tail) <= REMEMBERED_BYTES_MAX else _head.__wrapped__
-    head = make(record[2 : header_at - 4], tail, False)[0]
-    for code, _, start, _ in sections(head):
-        value = decode(head, start)[0]
-        if code == _APPLICATION:
-            found |= {("a", str(name)): one for name, one in value.items()}
-        elif code in _NAMES_OF:
-            pairs = zip(_NAMES_OF[code], value, strict=False)
-            found |= {(_SHORT[code], name): one for name, one in pairs if one is not None}
-    found.setdefault(("h", "priority"), 4)
-    return found
+    tail = bytes(record[header_at + _SIZE_END : body_at])
+    return (_fields if len(tail) <= REMEMBERED_BYTES_MAX else _fields.__wrapped__)(tail)
 
 
-_SHORT: Final = {_HEADER: "h", PROPERTIES: "p"}
+@lru_cache(maxsize=1024)
+def _fields(tail: bytes) -> dict[tuple[str, str], object]:
+    properties, headers = _stored(tail)
+    given, application = _kept(headers) or _bare_values(properties, headers)
+    found: dict[tuple[str, str], object] = {("h", "priority"): 4}
+    for short, values in (("h", _header_values(properties)), ("p", given)):
+        pairs = zip(_NAMES_OF[short], values, strict=False)
+        found |= {(short, name): one for name, one in pairs if one is not None}
+    return found | {("a", str(name)): one for name, one in application.items()}
+
+
 _NAMES_OF: Final = {
-    _HEADER: ("durable", "priority", "ttl", "first_acquirer", "delivery_count"),
-    PROPERTIES: (
+    "h": ("durable", "priority", "ttl"),
+    "p": (
         "message_id",
         "user_id",
         "to",
@@ -343,17 +346,10 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool]:  # n
 
     is_known: somebody may have seen the message before.
     """
-    properties = Properties.decode(bytes(_SIZE_END) + tail)
-    try:
-        headers = properties.headers or {}
-    except AmqpError:
-        headers = {}  # what nobody can read is left out
+    properties, headers = _stored(tail)
     count = headers.get("x-delivery-count")
-    ttl = properties.expiration
     header = [
-        properties.delivery_mode == _DURABLE,
-        None if properties.priority is None else UByte(properties.priority),
-        UInt(min(int(ttl), 0xFFFFFFFF)) if ttl and ttl.isdecimal() else None,
+        *_header_values(properties),
         not is_known,
         UInt(count if isinstance(count, int) and count > 0 else 0),
     ]
@@ -373,8 +369,8 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool]:  # n
     annotations[Symbol("x-exchange")] = exchange
     annotations[Symbol("x-routing-key")] = key
     kept = headers.get(SECTIONS)
-    if not isinstance(kept, bytes) or not _is_sound(kept, frozenset({PROPERTIES, _APPLICATION})):
-        kept = _bare(properties)
+    if not isinstance(kept, bytes) or _kept(headers) is None:
+        kept = _bare(properties, headers)
     octets = section(_HEADER, header) + section(_ANNOTATIONS, annotations) + kept
     return octets, properties.type == ENCODED
 
@@ -383,17 +379,53 @@ def _is_hidden(name: str) -> bool:
     return name in {SECTIONS, _RESPONSE_TOPIC} or name.startswith(_MQTT)
 
 
-def _bare(properties: Properties) -> bytes:
-    """Return the properties and application-properties of a message."""
+def _stored(tail: bytes) -> tuple[Properties, Mapping[str, fields.Value]]:
+    """Return the properties and headers of a stored message, without what is malformed."""
+    properties = Properties()
+    with suppress(AmqpError):
+        properties = Properties.decode(bytes(_SIZE_END) + tail)
+        return properties, properties.headers or {}
+    return properties, {}
+
+
+def _header_values(properties: Properties) -> list[object]:
+    """Return the fields `durable`, `priority` and `ttl`."""
+    ttl = properties.expiration
+    return [
+        properties.delivery_mode == _DURABLE,
+        None if properties.priority is None else UByte(properties.priority),
+        UInt(min(int(ttl), 0xFFFFFFFF)) if ttl and ttl.isdecimal() else None,
+    ]
+
+
+def _kept(headers: Mapping[str, fields.Value]) -> _Bare | None:
+    """Return the values in the header `SECTIONS`; None if it is missing or forged."""
+    kept = headers.get(SECTIONS)
+    if not isinstance(kept, bytes):
+        return None
     try:
-        headers = properties.headers or {}
-    except AmqpError:
-        headers = {}
+        found = {code: decode(kept, start)[0] for code, _, start, _ in sections(kept)}
+    except Failure:
+        return None
+    given, application = found.pop(PROPERTIES, []), found.pop(_APPLICATION, {})
+    if found or not kept or not isinstance(given, list) or not isinstance(application, dict):
+        return None
+    return given, application
+
+
+def _bare(properties: Properties, headers: Mapping[str, fields.Value]) -> bytes:
+    """Return the sections for the properties and application-properties of a message."""
+    given, application = _bare_values(properties, headers)
+    octets = section(PROPERTIES, given) if given else b""
+    return octets + section(_APPLICATION, application) if application else octets
+
+
+def _bare_values(properties: Properties, headers: Mapping[str, fields.Value]) -> _Bare:
     reply_to, topic = properties.reply_to, headers.get(_RESPONSE_TOPIC)
     if isinstance(topic, str):
         reply_to = exchange_address("amq.topic", topic)
     seconds = properties.timestamp
-    found = [
+    found: list[object] = [
         _identifier(properties.message_id),
         None if properties.user_id is None else properties.user_id.encode(errors="surrogateescape"),
         None,
@@ -408,14 +440,13 @@ def _bare(properties: Properties) -> bytes:
     ]
     while found and found[-1] is None:
         found.pop()
-    application = {}
+    application: dict[str, object] = {}
     for name, value in headers.items():
         if name not in {"CC", "BCC"} and not name.startswith("x-"):
             one = from_table(value)
             if one is not OMITTED and not isinstance(one, list | dict):
                 application[name] = one
-    octets = section(PROPERTIES, found) if found else b""
-    return octets + section(_APPLICATION, application) if application else octets
+    return found, application
 
 
 def section(code: int, value: object) -> bytes:

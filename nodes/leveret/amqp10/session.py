@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Final
 
 from .codec import frame_of
 from .errors import WINDOW, Failure
-from .messages import fields_of, octets_of
+from .messages import octets_of
 from .performatives import Begin, Flow
 from .values import SERIAL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from leveret.amqp.delivery import Record
     from leveret.broker.queues.messages import Deliver
+    from leveret.broker.queues.seams import Selector
     from leveret.broker.replies import ReplyConsumer
 
     from .addresses import Route
-    from .sql import Fields
 
 CREDIT: Final = 170
 """Messages that a client may send before it hears of the first, as in RabbitMQ."""
@@ -234,8 +234,10 @@ class Outgoing(Link):
         self.is_settled = False
         """Its client settles nothing."""
         self.is_stream = False
-        self.wants: Callable[[Fields], bool] | None = None
+        self.wants: Selector | None = None
         """Says which messages of a stream its client wants; None: all."""
+        self.skipped = 0
+        """How many messages it didn't want."""
         self.kept: deque[tuple[int, bytes, bool]] = deque()
         """Messages of a stream, or replies, that wait for credit: delivery tag, record, whether it
         came before. Other queues keep theirs, for other consumers."""
@@ -296,7 +298,8 @@ class TransferEncoder:
     ) -> None:
         """Append the frames that deliver `record` to `out`, or keep it until there is credit."""
         link = self._link
-        if link.wants is not None and not link.wants(fields_of(bytes(record))):
+        if link.wants is not None and not link.wants(memoryview(record)):
+            link.skipped += 1
             link.read.append(delivery_tag)
         elif (link.is_stream or link.replies) and (link.kept or not link.room):
             link.kept.append((delivery_tag, bytes(record), redelivered))

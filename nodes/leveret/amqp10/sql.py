@@ -17,6 +17,7 @@ import operator
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 SQL_MAX: Final = 4_096
 """Characters."""
@@ -300,8 +301,9 @@ def _compared(sign: str, left: Part, right: Part) -> Part:
         one, other = left(fields), right(fields)
         if one is None or other is None:
             return None
-        if _kind(one) is not _kind(other):
-            return False
+        kind = _kind(one)
+        if kind is None or kind is not _kind(other):
+            return False  # values without a kind, such as lists, can't be ordered
         return compare(one, other)
 
     return value
@@ -309,7 +311,7 @@ def _compared(sign: str, left: Part, right: Part) -> Part:
 
 def _kind(value: object) -> type | None:
     """Return with what a value can be compared."""
-    for kind in (bool, str, bytes):
+    for kind in (bool, str, bytes, UUID):
         if isinstance(value, kind):
             return kind
     return float if isinstance(value, int | float) else None

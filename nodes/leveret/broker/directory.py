@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from .queues.queue import QueueMessage
     from .queues.replicated.machine import Effect
     from .queues.replicated.state import QueueState
+    from .queues.seams import Selector
     from .routing.router import Routers
 
 
@@ -72,11 +73,13 @@ class Directory:
         supervisor: Supervisor,
         timers: Timers,
         wall_clock_ms: Callable[[], int],
+        compile_selector: Callable[[bytes, Callable[[], int]], Selector],
         parks_dead_letters: bool = False,
         durability: str = "synced",
     ) -> None:
         """durability: of queues for which nothing else says it."""
         self._timers = timers
+        self._compile_selector = compile_selector
         self._durability = durability
         self._wall_clock_ms = wall_clock_ms
         self.node = node
@@ -291,6 +294,10 @@ class Directory:
     def after(self, delay_s: float, ref: Ref[M], message: M) -> Timer:
         """Tell `message` to `ref` in `delay_s` seconds."""
         return self._timers.after(delay_s, ref, message)
+
+    def selector(self, source: bytes) -> Selector:
+        """Compile the selector of a consumer."""
+        return self._compile_selector(source, self._wall_clock_ms)
 
     def park(self, vhost: str, letter: DeadLetter) -> bool:
         """Keep a dead letter that no queue takes; it comes home again. False: it is not wanted."""

@@ -24,6 +24,7 @@ from typing import Final
 import trio
 
 from leveret.actors import Supervisor, Timers, supervise
+from leveret.amqp10.filters import compile_selector
 from leveret.broker.access import Access
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
@@ -292,6 +293,7 @@ def _services(ground: Ground, supervisor: Supervisor, timers: Timers) -> Service
         supervisor=supervisor,
         timers=timers,
         wall_clock_ms=ground.clock.now_ms,
+        compile_selector=compile_selector,
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
     )

@@ -22,6 +22,11 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
         protocol.Attach(1, 4, True, 10, False, False, -1, 0, None, 30, [5]),
         ("attach", 1, 4, True, 10, False, False, -1, 0, None, 30, (5,)),
     ),
+    (
+        protocol.Select(1, 4, True, 10, False, False, -1, 0, None, 30, [5], b"s"),
+        ("select", 1, 4, True, 10, False, False, -1, 0, None, 30, (5,), b"s"),
+    ),
+    (protocol.CountMatches(1, 4), ("matches", 1, 4)),
     (protocol.Ahead(4), ("ahead", 4)),
     (protocol.Filter(4, ["a", "b"], matches_unfiltered=True), ("filter", 4, ("a", "b"), True)),
     (

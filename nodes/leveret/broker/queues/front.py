@@ -287,10 +287,7 @@ def _told_of(request: LeaderRequest, number: int) -> Iterator[protocol.ToLeader]
             )
         case Attach():
             consumer = request.consumer
-            *first, last = parts_of(request.held)
-            for part in first:
-                yield protocol.Claim(consumer.number, part)
-            yield protocol.Attach(
+            fields = (
                 number,
                 consumer.number,
                 consumer.takes_turns,
@@ -301,8 +298,15 @@ def _told_of(request: LeaderRequest, number: int) -> Iterator[protocol.ToLeader]
                 consumer.activated,
                 consumer.timeout_ms,
                 consumer.default_timeout_ms,
-                last,
             )
+            if consumer.selector is not None:
+                # No `Claim`: a leader that ignores `Select` would wait for the consumer forever.
+                yield protocol.Select(*fields, request.held, consumer.selector)
+                return
+            *first, last = parts_of(request.held)
+            for part in first:
+                yield protocol.Claim(consumer.number, part)
+            yield protocol.Attach(*fields, last)
             if consumer.reads_ahead:
                 # As with filters: a node of before this sends no more than the prefetch.
                 yield protocol.Ahead(consumer.number)
@@ -310,6 +314,8 @@ def _told_of(request: LeaderRequest, number: int) -> Iterator[protocol.ToLeader]
             yield protocol.Cancel(number, request.consumer.number)
         case Get():
             yield protocol.Get(number, request.consumer.number, request.consumer.no_ack)
+        case Count() if request.matching is not None and request.matching.selector is not None:
+            yield protocol.CountMatches(number, request.matching.number)
         case Count():
             yield protocol.Count(number)
         case Purge():

@@ -77,6 +77,7 @@ class LocalConsumer:
         "prefetch",
         "priority",
         "reads_ahead",
+        "selector",
         "stream",
         "tag",
         "takes_turns",
@@ -114,6 +115,8 @@ class LocalConsumer:
         self.priority = priority
         self.stream = stream
         """None: its queue is not a stream."""
+        self.selector: bytes | None = None
+        """Says which messages it wants (see `QueueContext.selector`); None: all."""
         self.timeout_ms: int | None = None
         """How long it may hold a message, if it said so; 0: for ever."""
         self.default_timeout_ms = 0
@@ -382,7 +385,11 @@ class Get(QueueRequest[Got | None]):
 
 
 class Count(QueueRequest[QueueCounts]):
-    """Ask how full the queue is."""
+    """Ask how full the queue is; for a consumer with a selector, how many messages match."""
+
+    def __init__(self, matching: LocalConsumer | None = None) -> None:
+        super().__init__()
+        self.matching = matching
 
 
 class Purge(QueueRequest[int]):

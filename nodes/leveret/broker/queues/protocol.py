@@ -100,6 +100,15 @@ class Attach(_Said, frozen=True, tag="attach"):
     held: Sequence[int]
 
 
+class Select(Attach, frozen=True, tag="select"):
+    """Register a consumer that wants only the messages that match its selector.
+
+    A leader of an earlier release ignores it, so the consumer never gets a wrong message.
+    """
+
+    selector: bytes
+
+
 class Ahead(_Said, frozen=True, tag="ahead"):
     """A consumer may be sent more than its prefetch; see `read_ahead`."""
 
@@ -172,13 +181,22 @@ class Count(_Said, frozen=True, tag="count"):
     request: int
 
 
+class CountMatches(Count, frozen=True, tag="matches"):
+    """As `Count`, but only known matches of a consumer's selector count as ready.
+
+    If the consumer has room, the leader answers when it has searched the whole queue.
+    """
+
+    consumer: int
+
+
 class Purge(_Said, frozen=True, tag="purge"):
     """End all that is ready; answered by `Purged`."""
 
     request: int
 
 
-Question = Attach | Follow | Cancel | Get | Count | Purge
+Question = Attach | Select | Follow | Cancel | Get | Count | CountMatches | Purge
 """What is answered; the asker waits."""
 
 ToLeader = (

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from .protocol import OnLink
     from .replicated.state import Location, QueueState
 
+    Selector = Callable[[memoryview], bool]
+    """Says whether a consumer wants a stored message."""
+
 M = TypeVar("M")
 
 UNREACHABLE: Final = "unreachable"
@@ -124,6 +127,9 @@ class QueueContext(Protocol):
 
     def destination(self, source: int, uid: int) -> Destination | None:
         """Return the queue to which messages of queue `source` may go; None if there is none."""
+
+    def selector(self, source: bytes) -> Selector:
+        """Compile the selector of a consumer; only the consumer's protocol can read it."""
 
     def now_ms(self) -> int:
         """Return the time by the node's clock."""

@@ -46,8 +46,10 @@ COMES_BACK: Final = "x-leveret-comes-back"
 """An exclusive consumer's argument: it had the queue until its connection was lost."""
 
 
-async def consume(channel: ChannelState, method: spec.BasicConsume) -> Method | None:
-    """basic.consume."""
+async def consume(
+    channel: ChannelState, method: spec.BasicConsume, *, selector: bytes | None = None
+) -> Method | None:
+    """basic.consume. selector: see `LocalConsumer`."""
     connection = channel.connection
     name = queue_name(channel, method.queue)
     check(channel, "queue", name, "read")
@@ -87,6 +89,7 @@ async def consume(channel: ChannelState, method: spec.BasicConsume) -> Method | 
     if stream is None:
         is_hasty = method.arguments.get("x-durability") == "written"
         consumer.waits_for_sync = queue.shard > 0 and not is_hasty
+    consumer.selector = selector
     consumer.timeout_ms = _timeout_of(method, where=where)
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     entry = ConsumerEntry(

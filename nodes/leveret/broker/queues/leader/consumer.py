@@ -6,6 +6,8 @@ from typing import Final
 
 from leveret.broker.queues.replicated.state import Location
 
+from .selection import Selection
+
 ConsumerKey = tuple[int, int]
 """Node of the consumer's channel, and the consumer's number on that node."""
 
@@ -44,6 +46,7 @@ class Consumer:
         "priority",
         "reads_ahead",
         "seen",
+        "selection",
         "timeout_ms",
         "unwritten",
         "unwritten_bytes",
@@ -89,6 +92,8 @@ class Consumer:
         """Its node keeps what is beyond its prefetch; see `read_ahead`."""
         self.ahead = 0
         """How much that may be."""
+        self.selection: Selection | None = None
+        """The messages that it wants; None: all."""
         self.seen: set[int] | None = None
         """What its client has of what it holds, said as it leaves."""
 

@@ -10,6 +10,9 @@ a node said that its end is on the way through the log.  What is fresh is not co
 from the state: that one may be ahead of the effects told so far.
 
 A queue with priorities has nothing fresh: what comes is filed among the returned ones at once.
+
+A consumer with a selector takes messages out of order (see `selection`). It doesn't move the
+cursor, so the messages that it skips stay fresh.
 """
 
 from __future__ import annotations
@@ -17,14 +20,16 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from heapq import heappop, heappush, nsmallest
+from heapq import heappop, heappush
 from typing import Final
 
 from leveret.broker.queues.features import PLAIN, QueueFeatures
 from leveret.broker.queues.replicated.state import QueueState, Range
 
+from .alarms import Alarms, first_due
 from .chores import PART_MAX
 from .consumer import WINDOW_BYTES, Consumer, ConsumerKey, Delivery
+from .selection import Selection, Selections
 from .single_active import SingleActive
 
 ROUND_BYTES: Final = 4 << 20
@@ -59,13 +64,17 @@ class Dispatcher:
         self.is_behind = False
         """Some messages were not looked at yet, or may be there though their time is over: nothing
         is to be handed out. `look` and `alarms` deal with `PART_MAX` at a time."""
-        self._alarms: list[tuple[int, int, bool]] = []
-        """A heap of when (ms) a message is due or expires, its number, and whether it expires."""
+        self._alarms: Alarms = []
         self._delayed: set[int] = set()
         self.cursor = next((sequence for sequence, _ in state.live_from(1)), state.next)
         """All live messages from here on are fresh, but for those in `_ahead`."""
         self._ahead: set[int] = set()
         """Live messages from the cursor on that are held, delayed or settling, not fresh."""
+        self._seen: set[int] = set()
+        """Live messages that a client saw and gave back while they were ahead of the cursor."""
+        self._reach = 0
+        """Consumers with a selector have asked for no message from here on."""
+        self.selections = Selections()
         self._suspect_below = min(state.mark, state.next)
         """An earlier leader may have delivered messages below this: they count as redelivered.
         It delivered none of those that came after its time, though they may be below the mark."""
@@ -111,7 +120,7 @@ class Dispatcher:
     @property
     def unseen_from(self) -> int:
         """No client was ever handed a message from here on."""
-        return max(self.cursor, self._suspect_below)
+        return max(self.cursor, self._suspect_below, self._reach)
 
     def believe(self, unseen_from: int) -> None:
         """Take an earlier leader's word for that."""
@@ -132,6 +141,9 @@ class Dispatcher:
     def stop(self, consumer: Consumer) -> None:
         """Give the consumer nothing more.  What it holds stays with its channel."""
         self._turns.pop(consumer, None)
+        if consumer.selection is not None:
+            self.selections.leave(consumer.selection)
+            consumer.selection = None
 
     def remove(self, consumer: Consumer) -> None:
         """Forget the consumer; what it holds is nobody else's until it is given back."""
@@ -236,26 +248,8 @@ class Dispatcher:
         return len(self._delayed)
 
     def delayed(self, count: int) -> list[int]:
-        """Return the `count` messages that will be due first.
-
-        The alarms are a heap already, so that few are found by a look at few; unless many messages
-        expire before them.
-        """
-        found: dict[int, None] = {}
-        ahead = [(self._alarms[0], 0)] if self._alarms else []
-        steps = 0
-        while ahead and len(found) < min(count, len(self._delayed)):
-            steps += 1
-            if steps > len(self._delayed):
-                trait = self._state.trait
-                return nsmallest(count, self._delayed, key=lambda s: (trait("due", s), s))
-            (due, sequence, expires), place = heappop(ahead)
-            is_delayed = not expires and sequence in self._delayed
-            if is_delayed and due == self._state.trait("due", sequence):
-                found[sequence] = None
-            for below in range(2 * place + 1, min(2 * place + 3, len(self._alarms))):
-                heappush(ahead, (self._alarms[below], below))
-        return list(found)
+        """Return the `count` messages that will be due first."""
+        return first_due(self._alarms, self._delayed, self._state, count)
 
     def is_delayed(self, sequence: int) -> bool:
         """Say whether a live message waits until it is due."""
@@ -267,7 +261,8 @@ class Dispatcher:
 
     def is_redelivered(self, sequence: int) -> bool:
         """Say whether a ready message will be delivered with the mark that it may be known."""
-        return self._returned.get(sequence, sequence < self._suspect_below)
+        is_suspect = sequence < self._suspect_below or sequence in self._seen
+        return self._returned.get(sequence, is_suspect)
 
     def is_settling(self, sequence: int) -> bool:
         """Say whether the end, or the return, of a message is on its way through the log."""
@@ -397,6 +392,10 @@ class Dispatcher:
                 self._delayed.difference_update(gone)
             if self._unseen:
                 self._unseen.difference_update(gone)
+            if self._seen:
+                self._seen.difference_update(gone)
+            if self.selections:
+                self.selections.settled(gone)
 
     def written(self, consumer: Consumer, count: int, size_bytes: int) -> None:
         """Note that so much left for the consumer's socket."""
@@ -469,6 +468,10 @@ class Dispatcher:
             heappush(self._alarms, (deadline, sequence, True))
         if sequence >= self.cursor:
             self._ahead.discard(sequence)
+            if delivered:
+                self._seen.add(sequence)
+            for selection in self.selections.values():
+                selection.offer(sequence, 0)
         else:
             self._file(sequence, delivered=delivered)
 
@@ -479,6 +482,9 @@ class Dispatcher:
         if self._features.max_priority:
             rank = -self._state.trait("priority", sequence)
         heappush(self._returned_order, (rank, sequence))
+        if self.selections:
+            for selection in self.selections.values():
+                selection.offer(sequence, rank)
 
     def ready_parts(self) -> list[Sequence[int]]:
         """Return sequence numbers among which are those of all ready messages, for a purge."""
@@ -505,14 +511,16 @@ class Dispatcher:
 
         takes: whether a node may get any now.
         """
-        if (
+        if self.selections:
+            self._prepare_selections()
+        elif (
             self.cursor >= self._state.next
             and not self._returned_order
             and not self._features.single_active  # that one is chosen before there is anything
         ):
             self.is_round_over = False
             return []
-        if self.cursor + 1 == self._state.next and len(self._turns) == 1:
+        elif self.cursor + 1 == self._state.next and len(self._turns) == 1:
             alone = self._take_alone(takes)
             if alone is not None:
                 return alone
@@ -531,8 +539,12 @@ class Dispatcher:
                 top = max(consumer.priority for consumer in rooms)
                 circle = deque(consumer for consumer in rooms if consumer.priority == top)
             while circle:
-                delivery = next(deliverable, None)
+                selection = circle[0].selection
+                delivery = self._selected(selection) if selection else next(deliverable, None)
                 if delivery is None:
+                    if self.selections:  # there may be something for the others
+                        del rooms[circle.popleft()]
+                        continue
                     rooms.clear()
                     break
                 last = circle[0]
@@ -549,9 +561,30 @@ class Dispatcher:
                     rooms.clear()
                     break
         self.is_round_over = left_bytes <= 0
+        if self.selections:
+            self.is_round_over |= any(one.is_searching for one in self.selections.values())
         if last is not None and len(self._turns) > 1:
             self._pass_turns(last)
         return list(handed.items())
+
+    def _prepare_selections(self) -> None:
+        """Begin a round, and tidy up behind messages that were taken out of order."""
+        self.selections.begin_round()
+        self._pass_to(max(self.cursor, self._state.first))
+        order = self._returned_order
+        if len(order) > 2 * len(self._returned) + PART_MAX:
+            self._returned_order = sorted({place for place in order if place[1] in self._returned})
+
+    def _selected(self, selection: Selection) -> Delivery | None:
+        """Return the next message that matches a selector, if it may be delivered now."""
+        state = self._state
+        sequence = selection.first(state, self.is_ready, is_ranked=self._features.max_priority > 0)
+        if sequence is None or (location := state.locate(sequence)) is None:
+            return None
+        self._reach = max(self._reach, sequence + 1)
+        if sequence >= state.mark:
+            return None
+        return Delivery(sequence, location, redelivered=self.is_redelivered(sequence))
 
     def _take_alone(
         self, takes: Callable[[int], bool]
@@ -566,6 +599,7 @@ class Dispatcher:
             location is None
             or self._returned_order
             or self._ahead
+            or self._seen
             or sequence >= self._state.mark
             or self._features.single_active
         ):
@@ -587,11 +621,12 @@ class Dispatcher:
 
     def wants_mark(self) -> bool:
         """Say whether the mark (see `QueueState.mark`) should move on before it is reached."""
-        return self.cursor + MARK_AHEAD > self._state.mark
+        near = self._state.mark - MARK_AHEAD
+        return self.cursor > near or self._reach > near
 
     def next_mark(self) -> int:
         """Return where the mark should be put."""
-        return self.cursor + MARK_STEP
+        return max(self.cursor, self._reach) + MARK_STEP
 
     def _deliverable(self) -> Iterator[Delivery]:
         """Yield ready messages in order; what was yielded last is ready until it is handed."""
@@ -617,7 +652,8 @@ class Dispatcher:
                 # cursor stayed there, the mark would seem to be far ahead, and never be moved.
                 self._pass_to(sequence)
                 return
-            yield Delivery(sequence, location, redelivered=sequence < self._suspect_below)
+            is_suspect = sequence < self._suspect_below or sequence in self._seen
+            yield Delivery(sequence, location, redelivered=is_suspect)
 
     def _hand(self, consumer: Consumer, delivery: Delivery) -> None:
         sequence = delivery.sequence
@@ -625,15 +661,17 @@ class Dispatcher:
             self._marked.add(sequence)
         if sequence < self.cursor:
             del self._returned[sequence]
-            if sequence in self._unseen:
-                self._unseen.remove(sequence)
-                # Unmarked, it would be out of order there; by priorities there is no such order.
-                is_passed = sequence < consumer.newest and not self._features.max_priority
-                delivery.redelivered = delivery.redelivered or is_passed
+        elif consumer.selection is not None:
+            self._ahead.add(sequence)
         else:
             if self._ahead:
                 self._pass_to(sequence)
             self.cursor = sequence + 1
+        if sequence in self._unseen:
+            self._unseen.remove(sequence)
+            # Unmarked, it would be out of order there; by priorities there is no such order.
+            is_passed = sequence < consumer.newest and not self._features.max_priority
+            delivery.redelivered = delivery.redelivered or is_passed
         if not delivery.redelivered:
             consumer.newest = max(consumer.newest, sequence)
         consumer.unwritten += 1
@@ -645,7 +683,8 @@ class Dispatcher:
         """Move the cursor to `sequence`: nothing before it is fresh."""
         if self._ahead:
             # What the cursor passes is in no structure from now on but `_holders`.
-            self._ahead.difference_update(range(self.cursor, sequence))
+            passed = range(self.cursor, sequence)
+            self._ahead -= {s for s in min(passed, self._ahead, key=len) if s < sequence}
         self.cursor = sequence
 
     def _hold(self, consumer: Consumer, sequence: int) -> None:

@@ -173,8 +173,8 @@ class Lead:
             self._dispatch()
             if has_lives:
                 self._end(dispatcher.alarms(now_ms), "expired")
-        # The cursor jumps over what is dropped: then it does not say what consumers take.
-        is_cut = has_lives or features.drops_head
+        # The cursor doesn't show the consumers' pace if messages are dropped or skipped.
+        is_cut = has_lives or features.drops_head or dispatcher.selections
         if not is_cut and self._state.next - dispatcher.cursor > BACKLOG and dispatcher.active:
             self.lag.look(self._state.next, dispatcher.cursor)
         elif self.lag.is_behind:
@@ -357,7 +357,7 @@ class Lead:
             if consumer.no_ack:
                 dropped += [delivery.sequence for delivery in deliveries]
             self._outlet.deliver(consumer, deliveries, partial(self._parcel, consumer))
-        if self.dispatcher.is_round_over:
+        if self.dispatcher.is_round_over or (self._gets and not self._marking):
             self.wake()
         if dropped:
             self._drop(dropped, is_urgent=False)
@@ -490,7 +490,7 @@ class Lead:
             case protocol.Count():
                 self._freshen()
                 self._dispatch_first()
-                self._returns.then(partial(self._count, node, said.request))
+                self._returns.then(partial(self._count, node, said))
             case protocol.Purge():
                 self._freshen()
                 self._dispatch_first()
@@ -536,6 +536,9 @@ class Lead:
             timeout_ms=said.timeout_ms,
             default_timeout_ms=said.default_timeout_ms,
         )
+        if isinstance(said, protocol.Select) and said.takes_turns:
+            wants, selections = self._context.selector(said.selector), self.dispatcher.selections
+            consumer.selection = selections.join(said.selector, wants, self._log.read)
         self._timeouts.came(consumer, self.dispatcher.now_ms)
         self.dispatcher.add(consumer, takes_turns=said.takes_turns)
         self._chores.do(partial(self.dispatcher.claim, consumer), claims)
@@ -549,11 +552,18 @@ class Lead:
         else:
             done()
 
-    def _count(self, node: int, request: int) -> None:
+    def _count(self, node: int, said: protocol.Count) -> None:
         lead = self.dispatcher
         ready = lead.ready + self._read_ahead.count
+        if isinstance(said, protocol.CountMatches):
+            consumer = lead.consumers.get((node, said.consumer))
+            if consumer is not None and consumer.selection is not None:
+                if not self._state.is_paused and (consumer.selection.is_searching or self._marking):
+                    self._gets.append(partial(self._count, node, said))
+                    return
+                ready = sum(map(lead.is_ready, consumer.selection.matches))
         counts = protocol.QueueCounts(ready, self.unacked, lead.active)
-        self._outlet.reply(node, request, counts)
+        self._outlet.reply(node, said.request, counts)
 
     def _holder(self, key: ConsumerKey, *, no_ack: bool) -> Consumer:
         """Return who holds what a channel takes by basic.get."""
