@@ -200,6 +200,13 @@ async def test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
 
 
+async def test_the_owner_of_a_key_is_not_read_from_the_text_of_a_refusal(
+    app, leveret_worker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("leveret.broker.arguments._shown", lambda value: "")
+    await test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump_clock)
+
+
 async def test_a_key_is_free_when_its_time_is_over(app, leveret_broker, autojump_clock):
     feed, _ = runs_of(app, unique_for=60)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -22,8 +21,8 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from .batch import Batch, Outgoing
 from .steps import SLEEP, Step, Steps
 
-_QUOTED: Final = re.compile(r"'([0-9a-f]*)")
-
+_OWNER: Final = "x-dead-letter-routing-key"
+"""The argument of a key's queue that says which task has the key."""
 HEADER: Final = "x-unique"
 """Names the queue that is the key of a task."""
 FOR_HEADER: Final = "x-unique-for"
@@ -45,10 +44,9 @@ def take(key: str, id_: str, idle_ms: int = IDLE_MS) -> Steps:
 
     idle_ms: how long the broker keeps a key that nobody asks for.
     """
-    waited_s, odd = 0.0, ("", "")
+    waited_s, stale = 0.0, None
     while True:
-        holder = yield from declared(key, id_, idle_ms)
-        if isinstance(holder, Queue):
+        if (yield from declared(key, id_, idle_ms)):
             return None
         try:
             mark = yield "get", {"queue": key}
@@ -64,41 +62,47 @@ def take(key: str, id_: str, idle_ms: int = IDLE_MS) -> Steps:
             waited_s += LOOK_S
             continue
         marked_for = str(mark.properties.correlation_id)
-        if odd == (holder, marked_for):
+        if marked_for == stale:
             # Of a task that was so quick that another one had its key before the mark came.
             yield mark.ack, {}
             continue
         yield mark.nack, {}
-        if _short(marked_for).startswith(holder):
-            return marked_for
-        odd = holder, marked_for  # unless the key has changed hands just now
+        with suppress(NotFound):
+            if (yield from declared(key, marked_for, idle_ms, only_ask=True)):
+                return marked_for
+            stale = marked_for  # unless the key has changed hands just now
 
 
 def free(key: str, id_: str, idle_ms: int = IDLE_MS) -> Steps:
     """Have a task have its key no longer, if it has it."""
-    if isinstance((yield from declared(key, id_, idle_ms)), Queue):
+    if (yield from declared(key, id_, idle_ms)):
         yield "delete_queue", {"queue": key}
     return None
 
 
-def declared(key: str, id_: str, idle_ms: int) -> Generator[Step, Any, Queue | str]:
-    """Have a task have its key if nobody has it; else return how that one's short id begins."""
+def declared(
+    key: str, id_: str, idle_ms: int, *, only_ask: bool = False
+) -> Generator[Step, Any, Queue | None]:
+    """Give a key to a task if nobody has it. Return its queue, or None if another task has it.
+
+    only_ask: raise NotFound if nobody has it. Brokers without `x-compare` always return the queue.
+    """
     # Of the arguments that brokers compare this one takes any text. What the exchange would get,
     # the marks whose time is over, is for nobody: there is none of that name.
     arguments = {
         "x-queue-type": "classic",
         "x-expires": idle_ms,
         "x-dead-letter-exchange": PREFIX,
-        "x-dead-letter-routing-key": _short(id_),
+        _OWNER: _short(id_),
+        **({"x-compare": True} if only_ask else {}),
     }
+    options = {"name": key, "passive": only_ask, "arguments": arguments}
     try:
-        made: Queue = yield "declare_queue", {"name": key, "arguments": arguments}
+        made: Queue = yield "declare_queue", options
     except PreconditionFailed as error:
-        name, _, current = error.differs or ("x-dead-letter-routing-key", "", "")
-        if name != "x-dead-letter-routing-key":
+        if error.differs and error.differs[0] != _OWNER:
             raise
-        found = _QUOTED.search(current)
-        return found[1] if found is not None else ""
+        return None
     made.forget()
     return made
 

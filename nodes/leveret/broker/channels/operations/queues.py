@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, cast
 
 from leveret.amqp import errors, spec
@@ -42,6 +43,9 @@ async def declare_queue(channel: ChannelState, method: spec.QueueDeclare) -> Met
         if method.passive:
             missing = no_queue(channel, name)
             queue, is_new = await find(channel, lambda: queue_named(channel, name), missing), False
+            if method.arguments.get("x-compare") is True:
+                check(channel, "queue", name, "configure")
+                _check_arguments(queue, method.arguments)
         else:
             queue, is_new = await _make_queue(channel, method)
         check_owner(channel, queue)
@@ -121,10 +125,13 @@ async def _make_queue(channel: ChannelState, method: spec.QueueDeclare) -> tuple
         wanted={"durable": method.durable, "auto_delete": method.auto_delete},
         current={"durable": current.durable, "auto_delete": current.auto_delete},
     )
-    arguments.check_same_arguments(
-        "queue", name, vhost, wanted=table, current=arguments.decode_arguments(current.arguments)
-    )
+    _check_arguments(current, table)
     return current, False
+
+
+def _check_arguments(queue: Queue, wanted: Mapping[str, object]) -> None:
+    current = arguments.decode_arguments(queue.arguments)
+    arguments.check_same_arguments("queue", queue.name, queue.vhost, wanted=wanted, current=current)
 
 
 async def delete_queue_named(channel: ChannelState, method: spec.QueueDelete) -> Method | None:
