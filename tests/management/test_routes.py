@@ -294,12 +294,12 @@ MADE = (
 """What is there before each call."""
 
 
-async def _call(api: Api, route: str, **names: str) -> int:
+async def _call(api: Api, route: str, body: bytes | None = None, **names: str) -> int:
     """Call a route, with the parts of its path, and return the status."""
     method, template = route.split()
     parts = NAMES | PLACES.get(route, {}) | names
     path = re.sub(r"{(\w+)}", lambda part: quote(parts[part[1]], safe=""), template)
-    answer = await api.call(method, path, BODIES.get(route), **QUERIES.get(route, {}))
+    answer = await api.call(method, path, body or BODIES.get(route), **QUERIES.get(route, {}))
     return answer.status
 
 
@@ -355,6 +355,13 @@ def test_each_route_of_the_application_has_a_row() -> None:
 
     assert sorted(ROWS) == sorted(places)
     assert len({re.sub("{.*?}", "{}", path) for path in paths}) == len(paths)
+
+
+async def test_no_route_fails_on_a_malformed_body(autojump_clock) -> None:
+    async with peopled() as (api, _):
+        for route in (one for one in ROWS if one.startswith(("PUT", "POST"))):
+            for body in (b"no", b"\xff", b"[]", b'{"queues": 5}'):
+                assert await _call(api, route, body) < 500, (route, body)
 
 
 async def test_nothing_but_what_load_balancers_ask_is_open_without_a_login(autojump_clock) -> None:

@@ -111,7 +111,7 @@ async def delete_parameter(call: Call, component: str, vhost: str, name: str) ->
 @route("PUT /api/global-parameters/{name}")
 async def put_global_parameter(call: Call, name: str) -> Outcome:
     """Set a global parameter. Programs can use it to store any JSON. Body: `value`."""
-    wanted = msgspec.json.decode(await read_body(call.request) or b"{}")
+    wanted = await call.json()
     if not isinstance(wanted, dict) or "value" not in wanted:
         raise bad_request("[{key_missing,value}]")
     return await call.ask(set_global_parameter, name=name, value=wanted["value"])

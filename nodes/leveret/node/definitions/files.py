@@ -138,10 +138,12 @@ def _placed(parts: Mapping[str, Any], vhost: str | None, name: str) -> dict[str,
             f"{', '.join(others)}; import it without --vhost"
         )
     place = parts["original_vhost_name"] if vhost is None else vhost
+    lists = {part: parts[part] for part in OF_ONE_VHOST if part in parts}
+    for part, rows in lists.items():
+        if not isinstance(rows, list) or not all(isinstance(one, dict) for one in rows):
+            raise ValueError(f"`{part}` must be a list of objects")
     placed: dict[str, object] = {
-        part: [{**one, "vhost": place} for one in parts[part]]
-        for part in OF_ONE_VHOST
-        if part in parts
+        part: [{**one, "vhost": place} for one in rows] for part, rows in lists.items()
     }
     limits = parts.get("limits") or {}
     if vhost is None:

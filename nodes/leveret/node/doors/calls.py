@@ -120,6 +120,18 @@ class Call:
         except msgspec.ValidationError as error:
             raise bad_request(str(error)) from None
 
+    async def json(self) -> object:
+        """Return the body as it is; an empty one is `{}`.
+
+        Raises:
+            CallError: it is too long, or is not JSON.
+        """
+        octets = (await read_body(self.request)).removeprefix(codecs.BOM_UTF8)
+        try:
+            return msgspec.json.decode(octets or b"{}")
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            raise bad_request("not_json") from None
+
     async def body(self, kind: type[T]) -> T:
         """Return the body, as JSON of this kind; an empty one is `{}`.
 
@@ -128,11 +140,7 @@ class Call:
         Raises:
             CallError: it is too long, or is not that.
         """
-        octets = (await read_body(self.request)).removeprefix(codecs.BOM_UTF8)
-        try:
-            fields = msgspec.json.decode(octets or b"{}")
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            raise bad_request("not_json") from None
+        fields = await self.json()
         if isinstance(fields, dict):
             # In Erlang an empty table is an empty list, and some tools write it so.
             fields = {
