@@ -24,7 +24,7 @@ from chaos.nemesis.kinds import KINDS
 from chaos.nemesis.resources import clock_file, clock_tools
 from chaos.profiles import PROFILES, PROMISED
 from chaos.recorder import read
-from chaos.report import folder as kept
+from chaos.report import saving as kept
 from chaos.report.screen import Screen
 from chaos.runner import HISTORY, Plan, Run, verdict_of
 from chaos.simulation.mutations import MUTATIONS

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from chaos.checkers import cluster, levels, messages, queues
+from chaos.checkers import cluster, growth, messages, queues
 from chaos.checkers.linear import linearizable
 from chaos.checkers.silence import Gap, gaps, gaps_of_any_fault, silence
 from chaos.history import Event, Fault, Recovered, counts_of
@@ -110,8 +110,8 @@ def judge(
         *cluster.replicas(events),
         *silence(events, nodes=nodes, within_s=limits.silence_s),
         *linearizable(events),
-        *levels.tasks(events),
-        *(() if limits.may_grow else levels.growth(events)),
+        *growth.tasks(events),
+        *(() if limits.may_grow else growth.growth(events)),
         *(f"process: {failure}" for failure in failures),
     ]
     wrong: Counter[str] = Counter()

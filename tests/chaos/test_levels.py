@@ -4,7 +4,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from chaos.checkers.levels import growth, tasks
+from chaos.checkers.growth import growth, tasks
 from chaos.history import Called, Level, MessageId, Outcome, Publish, Recovered
 from chaos.report.levels import levels
 

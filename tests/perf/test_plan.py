@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.perf.hosts import single_hosts, without_password
-from leveret.perf.plan import Plan
+from leveret.client.address import without_password
+from leveret.perf.plan import Plan, single_hosts
 
 
 def plan(**fields: object) -> Plan:

@@ -4,8 +4,7 @@ Actors tell; edges (socket readers, HTTP handlers, the command line) ask and wai
 trio and nothing of Leveret.
 """
 
-from leveret.actors.actor import Actor, EndBatch
-from leveret.actors.probe import Probe
+from leveret.actors.actor import Actor, EndBatch, Probe
 from leveret.actors.ref import (
     ActorError,
     ActorStopped,

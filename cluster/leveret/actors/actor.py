@@ -1,15 +1,9 @@
-"""What users of the kernel write: actors.
-
-An actor is a synchronous state machine with an asynchronous edge. `receive` takes one message,
-changes state and queues effects; it cannot await, so nothing interleaves and nothing is locked.
-`flush` performs the queued effects once a drained batch, so one wake-up, one fsync or one socket
-write is paid a batch and not a message.
-"""
+"""What users of the kernel write: actors, and probes that watch them for metrics and logs."""
 
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, Generic
+from typing import Any, Generic, Never
 
 from leveret.actors.ref import M_contra, Ref
 
@@ -45,3 +39,27 @@ class Actor(Generic[M_contra]):
         A crash here or in `receive` loses the batch's effects that were not yet performed: a tell
         is delivered at most once.
         """
+
+
+class Probe:
+    """Hooks that do nothing; override those that you need.
+
+    They run inside the watched actor's task: they must not block, and an error in one is a crash
+    of that actor.
+    """
+
+    def started(self, ref: Ref[Never]) -> None:
+        """A new instance has ended its `start` and begins to take messages."""
+
+    def batch(self, ref: Ref[Never], count: int, busy_s: float) -> None:
+        """`count` messages were received and flushed in `busy_s` seconds of trio's clock.
+
+        `busy_s` includes what `flush` waited for (a sync, a socket), since that is how long the
+        mailbox stood still.
+        """
+
+    def crashed(self, ref: Ref[Never], error: Exception) -> None:
+        """An instance died of `error`; another one follows unless the supervisor gives up."""
+
+    def stopped(self, ref: Ref[Never]) -> None:
+        """The actor is gone for good, whether gracefully or not."""

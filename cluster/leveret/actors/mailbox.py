@@ -13,8 +13,7 @@ from typing import Any, Final, TypeVar
 import trio
 from trio.lowlevel import Abort, RaiseCancelT
 
-from leveret.actors.actor import Actor, EndBatch
-from leveret.actors.probe import Probe
+from leveret.actors.actor import Actor, EndBatch, Probe
 from leveret.actors.ref import ActorStopped, Ref, _Owed
 
 # Messages between two flushes, which bounds the wait of a ready neighbour: about 1 ms at 4 µs each.

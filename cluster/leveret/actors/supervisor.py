@@ -21,9 +21,8 @@ from typing import Final, Never, TypeVar
 
 import trio
 
-from leveret.actors.actor import Actor
+from leveret.actors.actor import Actor, Probe
 from leveret.actors.mailbox import Mailbox
-from leveret.actors.probe import Probe
 from leveret.actors.ref import ActorStopped, Ref
 
 # Crashes of all children of one supervisor that are mended within the period; one more escalates.

@@ -10,7 +10,7 @@ from typing import cast
 
 from leveret.catalog.catalog import ChangeRefused
 from leveret.cli.exits import BadConfiguration, DataUnusable, Failure, InternalFailure, PortUnusable
-from leveret.cli.local.ports import free_address, trouble_with
+from leveret.cli.local.free_ports import free_address, trouble_with
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.definitions.contents import DefinitionsError
 from leveret.node.members.membership import MembershipError

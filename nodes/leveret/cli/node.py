@@ -18,7 +18,7 @@ from leveret.cli.exits import DataUnusable
 from leveret.cli.failures import failure_of
 from leveret.cli.lifetime import end_with_parent, stopped_by_signals
 from leveret.cli.local.children import NODE_PROGRAM
-from leveret.cli.local.ports import trouble_with
+from leveret.cli.local.free_ports import trouble_with
 from leveret.cli.options import configuration_options, read_configuration
 from leveret.cli.welcome import node_welcome
 from leveret.management.ports import Ports, bind

@@ -31,7 +31,7 @@ from leveret.cli.exits import (
 from leveret.cli.failures import failure_of, unusable_port
 from leveret.cli.lifetime import stopped_by_signals
 from leveret.cli.local.children import POLL_S, Child, State, stop_children
-from leveret.cli.local.ports import trouble_with
+from leveret.cli.local.free_ports import trouble_with
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.folder import FolderUnusable, folder_of, hold_folder
 from leveret.node.machine.memory import processors

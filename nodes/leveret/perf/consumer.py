@@ -11,7 +11,7 @@ from leveret.client import Channel, ConsumerCancelled, Message
 from .body import is_intact, stamp_of
 from .plan import Plan
 from .receipts import Receipts
-from .tally import Tally
+from .reports import Tally
 from .topology import declare
 
 _AGAIN_AFTER_S: Final = 0.2

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
+from urllib.parse import urlunsplit
 
 import msgspec
+
+from leveret.client.address import split
 
 Argument = str | int | bool
 
@@ -111,3 +115,22 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """All hosts, beginning with the one that is this client's."""
         first = client % len(self.urls)
         return self.urls[first:] + self.urls[:first]
+
+
+def single_hosts(urls: Sequence[str]) -> tuple[str, ...]:
+    """Each host of the URLs with the rest of its URL, in order, each once.
+
+    Example:
+        >>> single_hosts(["amqp://ann:pw@a,b:5673/hares"])
+        ('amqp://ann:pw@a/hares', 'amqp://ann:pw@b:5673/hares')
+        >>> single_hosts(["amqp://[::1],b"])
+        ('amqp://[::1]', 'amqp://b')
+    """
+    found: list[str] = []
+    for url in urls:
+        parts = split(url)
+        user, at, hosts = parts.netloc.rpartition("@")
+        found += [
+            urlunsplit(parts._replace(netloc=f"{user}{at}{host}")) for host in hosts.split(",")
+        ]
+    return tuple(dict.fromkeys(found))

@@ -12,7 +12,7 @@ from leveret.client import Channel, Unroutable
 from .body import Bodies, stamp_of
 from .plan import QUEUE_HEADER, Plan
 from .receipts import Bits, Sent
-from .tally import Tally
+from .reports import Tally
 
 _TURN: Final = 32
 """Messages after which the other clients of the process have their turn, at the latest."""

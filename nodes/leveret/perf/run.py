@@ -16,9 +16,9 @@ from leveret.client import ClientError, Connection, connect
 
 from .errors import Kind, PerfError, explained
 from .plan import Plan
-from .processes import Processes, Usage
 from .receipts import Faults, Verdict, judge
 from .reports import (
+    Clock,
     Command,
     Consumed,
     Failed,
@@ -30,8 +30,8 @@ from .reports import (
     lines_of,
 )
 from .result import Frame, Phase, Result, frame_of
-from .tally import Clock
 from .topology import Made, prepare, remove
+from .usage import Processes, Usage
 
 WORKER: Final = (sys.executable, "-m", "leveret.perf.worker")
 _BEGIN_IN_S: Final = 0.1

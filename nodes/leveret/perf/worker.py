@@ -26,8 +26,18 @@ from .errors import explained
 from .plan import Plan
 from .producer import Producer
 from .receipts import Receipts
-from .reports import Command, Consumed, Failed, Finished, Produced, Ready, Report, lines_of
-from .tally import Clock, Tally
+from .reports import (
+    Clock,
+    Command,
+    Consumed,
+    Failed,
+    Finished,
+    Produced,
+    Ready,
+    Report,
+    Tally,
+    lines_of,
+)
 
 GIVE_UP_AFTER_S: Final = 60.0
 """Seconds without any broker after which a client gives up, and the run with it."""

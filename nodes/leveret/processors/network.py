@@ -9,7 +9,7 @@ from typing import Any
 import httpcore2 as http
 import trio
 
-from .hosts import HostRefused, Listed, allowed, check_name
+from .allowed_hosts import HostRefused, Listed, allowed, check_name
 
 
 class Guarded(http.AsyncNetworkBackend):

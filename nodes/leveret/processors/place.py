@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from leveret.catalog.model import Parameter
     from leveret.storage import Gate
 
+    from .allowed_hosts import Listed
     from .definition import Definition
-    from .hosts import Listed
 
 
 class Surroundings(NamedTuple):

@@ -16,11 +16,11 @@ import trio
 
 from leveret.amqp.fields import Long
 
+from .allowed_hosts import HostRefused
 from .content import JSON, ProcessingFailed, encoded, is_json, kind_of, value_of, with_headers
 from .definition import DELAY_MAX_S, WebCall, WebHook, key_of, split_url
 from .destination import Destination
 from .expressions import QUICK_EFFORT, Expression, ExpressionError, Template
-from .hosts import HostRefused
 from .network import Guarded
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from leveret.broker.access import InThread
     from leveret.storage import Gate
 
+    from .allowed_hosts import Listed
     from .content import Outgoing, Taken
-    from .hosts import Listed
 
     Headers = list[tuple[str, str]]
 

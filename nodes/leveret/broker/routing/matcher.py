@@ -1,9 +1,9 @@
-"""What an exchange type is: a changeable set of bindings that is asked per message. Pure."""
+"""What an exchange type has to do with its bindings, and the two simplest types. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, Literal, Protocol
+from typing import ClassVar, Final, Literal, Protocol
 
 from leveret.catalog.model import Binding
 
@@ -36,3 +36,44 @@ class Matcher(Protocol):
         view: the message's decoded headers, or its properties, as it `reads` them; else empty.
         """
         ...
+
+
+class DirectMatcher:
+    """The direct exchange: the routing key must equal the binding key."""
+
+    reads: ClassVar[Reads] = "keys"
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, dict[Binding, None]] = {}
+
+    def add(self, binding: Binding) -> None:
+        self._by_key.setdefault(binding.routing_key, {})[binding] = None
+
+    def remove(self, binding: Binding) -> None:
+        bound = self._by_key.get(binding.routing_key)
+        if bound is None:
+            return
+        bound.pop(binding, None)
+        if not bound:
+            del self._by_key[binding.routing_key]
+
+    def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
+        return self._by_key.get(routing_key, ())
+
+
+class FanoutMatcher:
+    """The fanout exchange: every binding matches, whatever the key is."""
+
+    reads: ClassVar[Reads] = "nothing"
+
+    def __init__(self) -> None:
+        self._bound: dict[Binding, None] = {}
+
+    def add(self, binding: Binding) -> None:
+        self._bound[binding] = None
+
+    def remove(self, binding: Binding) -> None:
+        self._bound.pop(binding, None)
+
+    def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
+        return self._bound

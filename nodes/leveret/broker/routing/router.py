@@ -13,10 +13,8 @@ from itertools import chain
 from typing import Final, Literal
 
 from leveret.broker.routing import exchange_types
-from leveret.broker.routing.direct import DirectMatcher
-from leveret.broker.routing.fanout import FanoutMatcher
 from leveret.broker.routing.headers import HeadersMatcher
-from leveret.broker.routing.matcher import READS_EACH_MESSAGE, Matcher
+from leveret.broker.routing.matcher import READS_EACH_MESSAGE, DirectMatcher, FanoutMatcher, Matcher
 from leveret.broker.routing.spreading import (
     ConsistentHashMatcher,
     ModulusHashMatcher,

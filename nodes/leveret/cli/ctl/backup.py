@@ -16,8 +16,8 @@ import trio
 from rich.progress import Progress
 
 from leveret.cli.ask import ANSWER_WITHIN_S, NodeSocket, in_words
-from leveret.cli.ctl.options import node_options, print_json
 from leveret.cli.ctl.tables import new_console
+from leveret.cli.ctl.target import node_options, print_json
 from leveret.cli.exits import BadConfiguration, DataUnusable, NotDone
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node

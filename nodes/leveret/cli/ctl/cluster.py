@@ -12,8 +12,8 @@ import trio
 from rich.progress import Progress
 
 from leveret.cli.ask import ask_node, ask_once
-from leveret.cli.ctl.options import node_options, print_json
 from leveret.cli.ctl.tables import cluster_tables, copies_table, new_console, rebalanced_table
+from leveret.cli.ctl.target import node_options, print_json
 from leveret.cli.exits import InternalFailure, NotDone
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node

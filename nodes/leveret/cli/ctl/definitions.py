@@ -10,8 +10,7 @@ from typing import Any, Final
 import click
 import msgspec
 
-from leveret.cli.ctl.options import json_text, print_json
-from leveret.cli.ctl.target import Target, asks
+from leveret.cli.ctl.target import Target, asks, json_text, print_json
 from leveret.cli.exits import BadConfiguration, NotDone
 from leveret.cli.say import say
 from leveret.node.definitions.contents import Definitions, DefinitionsError, Start, named

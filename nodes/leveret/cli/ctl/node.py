@@ -7,9 +7,8 @@ from pathlib import Path
 import click
 
 from leveret.cli.ask import ask_once
-from leveret.cli.ctl.options import node_options, print_json
 from leveret.cli.ctl.tables import node_table
-from leveret.cli.ctl.target import Target, asks
+from leveret.cli.ctl.target import Target, asks, node_options, print_json
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node
 from leveret.node.configuration.units import WATERMARK

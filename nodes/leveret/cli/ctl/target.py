@@ -11,12 +11,46 @@ import click
 import msgspec
 
 from leveret.cli.ask import ask_once
-from leveret.cli.ctl.options import node_options, print_json
 from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.find import find_node
 from leveret.cli.say import say
 from leveret.node.operations.operation import Operation
-from leveret.node.visible import visible
+from leveret.node.visible import visible, visible_json
+
+F = TypeVar("F", bound=Callable[..., object])
+
+
+def node_options(command: F) -> F:
+    """Add the options to a verb."""
+    options = [
+        click.option(
+            "--data-dir",
+            type=click.Path(path_type=Path, file_okay=False),
+            metavar="DIR",
+            help="Data folder of the node to ask.",
+        ),
+        click.option(
+            "--node",
+            "node_name",
+            metavar="NAME",
+            help="Name or number of the node to ask, in .leveret/cluster or .leveret.",
+        ),
+        click.option("--json", "as_json", is_flag=True, help="Print JSON."),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def json_text(reply: object) -> str:
+    """Return an answer as indented JSON: its values are exact, and a terminal can show it."""
+    return visible_json(msgspec.json.format(msgspec.json.encode(reply), indent=2).decode())
+
+
+def print_json(reply: object) -> None:
+    """Print an answer as indented JSON."""
+    click.echo(json_text(reply))
+
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -16,9 +16,9 @@ from rich.text import Text
 from leveret.cli.exits import DataUnusable, PromiseBroken, failure_in
 from leveret.cli.lifetime import stopped_by_signals
 from leveret.cli.local.children import NODE_PROGRAM
-from leveret.cli.local.keys import pressed_keys
 from leveret.cli.local.nodes import LocalCluster, LocalNode, check_ports, pick, prepare_folder
 from leveret.cli.local.screen import REFRESH_PER_S, Row, Screen
+from leveret.cli.local.terminal import pressed_keys
 from leveret.cli.local.traffic import Traffic
 from leveret.cli.local.watch import Watch
 from leveret.cli.welcome import cluster_welcome

@@ -24,7 +24,7 @@ from leveret.cli.exits import (
     PortUnusable,
 )
 from leveret.cli.local.children import NODE_PROGRAM, POLL_S, Child, State, stop_children
-from leveret.cli.local.ports import free_port, trouble_with
+from leveret.cli.local.free_ports import free_port, trouble_with
 from leveret.cli.welcome import url_of
 from leveret.node.configuration.sections import environment_name
 from leveret.transport.identity import Address

@@ -12,8 +12,8 @@ from rich.text import Text
 
 from leveret.cli.figures import short_count
 from leveret.cli.local.children import State
-from leveret.cli.local.live import LiveTable
 from leveret.cli.local.nodes import LocalNode
+from leveret.cli.local.terminal import LiveTable
 from leveret.node.operations.replies import NodeStatus
 
 _COLORS = {State.UP: "green", State.STARTING: "yellow", State.DOWN: "red"}

@@ -14,8 +14,7 @@ from leveret.client import InvalidUrl, connect
 from leveret.node.configuration.settings import Kind
 from leveret.node.configuration.units import SECONDS, SIZE
 from leveret.perf.body import SIZE_MIN
-from leveret.perf.hosts import single_hosts
-from leveret.perf.plan import Argument, Plan
+from leveret.perf.plan import Argument, Plan, single_hosts
 
 T = TypeVar("T")
 

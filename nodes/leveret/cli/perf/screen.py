@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from leveret.cli.figures import bytes_text, duration_text, sparkline
-from leveret.cli.local.live import LiveTable
+from leveret.cli.local.terminal import LiveTable
 from leveret.cli.perf.tables import HEADER, line_of, load_text, ms_text, notes_of, rate_of
 from leveret.perf.plan import Plan
 from leveret.perf.result import Frame, Latency

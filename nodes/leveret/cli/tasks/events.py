@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from leveret.cli.figures import short_count
-from leveret.cli.local.keys import pressed_keys
+from leveret.cli.local.terminal import pressed_keys
 from leveret.cli.tasks.app import in_words, of_the_project, with_app
 from leveret.client import connect
 from leveret.node.visible import visible

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
 
-from leveret.processors.hosts import Listed
+from leveret.processors.allowed_hosts import Listed
 from leveret.transport.identity import Address
 
 from .settings import Setting, settings_of

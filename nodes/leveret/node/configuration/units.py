@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from leveret.processors.hosts import Listed, parse_host
+from leveret.processors.allowed_hosts import Listed, parse_host
 from leveret.transport.identity import Address, NodeId
 
 from .settings import Kind

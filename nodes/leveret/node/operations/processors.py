@@ -88,8 +88,8 @@ def _check_host(parts: NodeParts, value: bytes) -> None:
     Raises:
         ControlError: this node may not call that.
     """
+    from leveret.processors.allowed_hosts import HostRefused, check_name  # noqa: PLC0415
     from leveret.processors.definition import Web, split_url, stored_definition  # noqa: PLC0415
-    from leveret.processors.hosts import HostRefused, check_name  # noqa: PLC0415
 
     definition = stored_definition(value)
     if isinstance(definition, Web):

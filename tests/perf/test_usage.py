@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from leveret.perf.processes import Processes, is_local
+from leveret.perf.usage import Processes, is_local
 
 pytestmark = pytest.mark.skipif(
     not Path("/proc/net/tcp").exists(), reason="there is no /proc on this system"

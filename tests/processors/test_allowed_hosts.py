@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from leveret.processors.hosts import HostRefused, allowed, check_name, is_public, parse_host
+from leveret.processors.allowed_hosts import HostRefused, allowed, check_name, is_public, parse_host
 
 
 def listed(*entries: str):
