@@ -37,6 +37,7 @@ from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import AnyCommand, Bootstrap, RegisterNode
 from leveret.catalog.model import PasswordHash, Queue
 from leveret.node.outside import REAL
+from leveret.stream.messages import record_of
 from leveret.transport import NodeId
 from tests.support.links import carried
 
@@ -287,6 +288,7 @@ class Lab:
         policies = Policies(self.catalog.model)
         self.directory = Directory(
             compile_selector=compile_selector,
+            record_of=record_of,
             node=1,
             boot=1,
             catalog=self.catalog,

@@ -15,9 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST: Final = 3
+NEWEST: Final = 4
 """1: the first release. 2: the catalog keeps the agreement, and each member's program. 3: it keeps
-runtime parameters, and which nodes have a copy of which group."""
+runtime parameters, and which nodes have a copy of which group. 4: shards keep the chunks,
+stored offsets and consumer groups of the stream protocol."""
 
 
 @dataclass(frozen=True, slots=True)

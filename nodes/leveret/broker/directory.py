@@ -74,10 +74,12 @@ class Directory:
         timers: Timers,
         wall_clock_ms: Callable[[], int],
         compile_selector: Callable[[bytes, Callable[[], int]], Selector],
+        record_of: Callable[[str, bytes, str | None], bytes],
         parks_dead_letters: bool = False,
         durability: str = "synced",
     ) -> None:
         """durability: of queues for which nothing else says it."""
+        self._record_of = record_of
         self._timers = timers
         self._compile_selector = compile_selector
         self._durability = durability
@@ -222,6 +224,11 @@ class Directory:
         router = self._routers.router(vhost, exchange)
         return router is not None and router.routes_one_by_one
 
+    def route(self, vhost: str, exchange: str, routing_key: str) -> tuple[Queue, ...]:
+        """Return the queues to which an exchange routes a message that has no headers."""
+        router = self._routers.router(vhost, exchange)
+        return () if router is None else router.route(routing_key, dict)
+
     def forget_connection(self, connection: Ref[ConnectionMessage]) -> None:
         """Take out all consumers of a connection that has ended in a crash."""
         for uid, desk in self._desks.items():
@@ -286,6 +293,10 @@ class Directory:
     def is_congested(self, node: int) -> bool:
         """Whether so much is on its way to a node that deliveries should wait."""
         return self._links.congested(NodeId(node))
+
+    def record_of(self, stream: str, message: bytes, filter_value: str | None) -> bytes:
+        """Return the stored form of a message that was published with the stream protocol."""
+        return self._record_of(stream, message, filter_value)
 
     def now_ms(self) -> int:
         """Return the wall clock's time."""

@@ -118,9 +118,10 @@ def unusable_port(config: NodeConfig, *, is_shared: bool | None = None) -> str |
         is_shared = config.node.processes > 1
     remedies = [(address, "") for address in config.amqp.listen]
     remedies += [(address, "change amqp.tls_listen") for address in config.amqp.tls_listen]
-    for name in ("mqtt.listen", "mqtt.tls_listen", "stomp.listen", "stomp.tls_listen"):
-        addresses = cast("tuple[Address, ...]", config.value(name))
-        remedies += [(address, f"change {name}") for address in addresses]
+    for section in ("mqtt", "stomp", "stream"):
+        for name in (f"{section}.listen", f"{section}.tls_listen"):
+            addresses = cast("tuple[Address, ...]", config.value(name))
+            remedies += [(address, f"change {name}") for address in addresses]
     for_clients = len(remedies) if is_shared else 0
     if len(config.node.cluster) > 1:
         remedies.append((config.peers.listen, "change --peer-listen and --cluster"))

@@ -177,6 +177,8 @@ def _welcome_of_processes(config: NodeConfig, processes: Sequence[int]) -> str:
         mqtt_tls=config.mqtt.tls_listen,
         stomp=config.stomp.listen,
         stomp_tls=config.stomp.tls_listen,
+        stream=config.stream.listen,
+        stream_tls=config.stream.tls_listen,
         management=(
             *pages("http", management.listen),
             *pages("https", management.tls_listen),

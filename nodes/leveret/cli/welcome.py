@@ -60,6 +60,7 @@ def node_welcome(
         ids = ", ".join(map(str, processes))
         rows.append(("processes", f"{ids}  (to restart them one after the other: kill -HUP {pid})"))
     for title, addresses in (
+        ("streams", [*endpoints.stream, *endpoints.stream_tls]),
         ("STOMP", [*endpoints.stomp, *endpoints.stomp_tls]),
         ("MQTT", [*endpoints.mqtt, *endpoints.mqtt_tls]),
     ):

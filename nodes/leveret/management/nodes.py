@@ -163,7 +163,7 @@ def _group(group: GroupHere) -> Shown:
 
 def addresses_of(node: NodeStatus | NodeHealth) -> Iterator[tuple[str, str]]:
     """Yield the protocols that a node speaks, each with an address."""
-    for protocol in ("amqp", "mqtt", "stomp"):
+    for protocol in ("amqp", "mqtt", "stomp", "stream"):
         yield from ((protocol, address) for address in getattr(node, protocol))
         yield from ((f"{protocol}/ssl", address) for address in getattr(node, f"{protocol}_tls"))
     for url in node.management:

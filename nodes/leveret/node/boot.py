@@ -37,6 +37,7 @@ from leveret.consensus import Replicas
 from leveret.processors.here import Processors
 from leveret.processors.place import Surroundings
 from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, SyncFailed, write_in_need
+from leveret.stream.messages import record_of
 from leveret.transport import Address
 
 from .alarms import Alarms
@@ -294,6 +295,7 @@ def _services(ground: Ground, supervisor: Supervisor, timers: Timers) -> Service
         timers=timers,
         wall_clock_ms=ground.clock.now_ms,
         compile_selector=compile_selector,
+        record_of=record_of,
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
     )

@@ -15,11 +15,15 @@ from leveret.broker.connections.greeting import Greeting
 from leveret.broker.connections.listener import Listener, ListenerConfig
 from leveret.mqtt.door import mqtt
 from leveret.stomp.connection import stomp
+from leveret.stream.connection import stream
+from leveret.stream.hub import Hub
 from leveret.transport import Address
 
+from .configuration.sections import is_any
 from .definitions.global_parameters import shown_cluster_name
 from .endpoints import Endpoints
 from .machine.descriptor_limit import descriptors_for
+from .members.membership import is_local
 from .tls import ClientCertificates
 from .version import version
 
@@ -55,9 +59,15 @@ class ClientPorts:
         nursery: for what goes on between connections.
         """
         config = self._config = ground.config
+        self._ground = ground
+        # Every node needs it, because it may lead streams whose clients use other nodes.
+        self._streams = Hub(services.directory, ground.peers)
+        nursery.start_soon(self._streams.run)
         self._dialects = {
             "amqp": AMQP._replace(others=dict.fromkeys(BEGINNINGS, AMQP_1_0)),
             "stomp": stomp(server=f"{config.amqp.server_product}/{config.amqp.server_version}"),
+            "stream": stream(self._streams, is_tls=False),
+            "stream_tls": stream(self._streams, is_tls=True),
         }
         if config.mqtt.listen or config.mqtt.tls_listen or config.mqtt.websocket:
             self._dialects["mqtt"] = mqtt(
@@ -95,6 +105,8 @@ class ClientPorts:
             "amqp": (config.amqp.listen, config.amqp.tls_listen),
             "stomp": (config.stomp.listen, config.stomp.tls_listen),
             "mqtt": (config.mqtt.listen, config.mqtt.tls_listen),
+            "stream": (config.stream.listen, ()),
+            "stream_tls": ((), config.stream.tls_listen),
         }
         for name, dialect in self._dialects.items():
             plain, secured = wanted[name]
@@ -122,10 +134,17 @@ class ClientPorts:
             stomp_tls=stomp[1],
             mqtt=mqtt[0],
             mqtt_tls=mqtt[1],
+            stream=found["stream"][0],
+            stream_tls=found["stream_tls"][1],
         )
 
     async def serve(self, nursery: trio.Nursery) -> None:
         """Let clients in, from now on."""
+        wanted, endpoints = self._config.stream, self.endpoints
+        self._streams.advertise(
+            plain=self._advertised(wanted.advertise or endpoints.stream),
+            secured=self._advertised(wanted.tls_advertise or endpoints.stream_tls),
+        )
         for dialect, plain, secured in self._ports.values():
             for bound in plain:
                 await nursery.start(partial(self.listener.serve, bound, dialect=dialect))
@@ -133,6 +152,16 @@ class ClientPorts:
                 assert self.certificates is not None, "made where a socket is for TLS"
                 tls = self.certificates.context
                 await nursery.start(partial(self.listener.serve, bound, dialect=dialect, tls=tls))
+
+    def _advertised(self, addresses: tuple[Address, ...]) -> Address | None:
+        """Return the address for `Hub.advertise`."""
+        if not addresses or not is_any(addresses[0].host):
+            return next(iter(addresses), None)
+        member = self._ground.member
+        host = member.members[member.node].host
+        # Without other machines, the host that a client has used is right for all nodes.
+        is_alone = member.listen is None or is_local(host)
+        return addresses[0]._replace(host="" if is_alone else host)
 
     def close(self) -> None:
         """Let nobody in any more; who is there stays."""

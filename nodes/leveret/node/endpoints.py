@@ -21,6 +21,8 @@ class Endpoints:
     mqtt_tls: tuple[Address, ...] = ()
     stomp: tuple[Address, ...] = ()
     stomp_tls: tuple[Address, ...] = ()
+    stream: tuple[Address, ...] = ()
+    stream_tls: tuple[Address, ...] = ()
     management: tuple[str, ...] = ()
     """URLs."""
     peers: Address | None = None

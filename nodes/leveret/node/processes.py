@@ -100,6 +100,7 @@ def member_config(config: NodeConfig, number: int, processes: int) -> NodeConfig
         config,
         node=node,
         peers=_listening(peers, listen, kept, origins),
+        stream=config.stream.of_process(number),
         management=dataclasses.replace(
             config.management,
             # Who reads metrics reads those of each process.

@@ -54,6 +54,8 @@ class NodeUnderTest:
         """Likewise MQTT clients; another port after each start."""
         self.stomp_addresses: tuple[Address, ...] = ()
         """Likewise STOMP clients."""
+        self.stream_addresses: tuple[Address, ...] = ()
+        """Likewise clients of the stream protocol."""
         self._life: _Life | None = None
 
     @property
@@ -106,6 +108,7 @@ class NodeUnderTest:
             self.management_urls = endpoints.management
             self.mqtt_addresses = endpoints.mqtt
             self.stomp_addresses = endpoints.stomp
+            self.stream_addresses = endpoints.stream
             life.is_ready.set()
 
         try:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from leveret.actors import Ref
 from leveret.broker.queues import protocol
-from leveret.broker.queues.features import Retention
+from leveret.broker.queues.features import QueueFeatures, Retention
 from leveret.broker.queues.leader.stream_lead import StreamLead
 from leveret.broker.queues.messages import Start
 from leveret.broker.queues.queue import QueueMessage
@@ -87,7 +87,7 @@ class Lab(Alone):
         self.alarm_ms = None
         return StreamLead(
             UID,
-            self.retention,
+            QueueFeatures(stream=self.retention),
             log=self,
             context=self,
             ref=cast("Ref[QueueMessage]", self),

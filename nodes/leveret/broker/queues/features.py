@@ -71,7 +71,7 @@ class QueueFeatures:
     consumer_timeout_ms: int | None = None
     """How long a consumer may hold a message that says nothing of it itself."""
     stream: Retention | None = None
-    """It is a stream, which has no other feature."""
+    """It is a stream, which has no other feature but `waits_for_sync`."""
     # What follows from these is asked for with every batch of messages: it is not computed there.
     limit: Limit | None = field(init=False, compare=False, repr=False)
     """How much the queue holds, whatever happens beyond it; None: any number."""
@@ -139,6 +139,7 @@ def features_of(
         return QueueFeatures(
             vhost=vhost,
             name=name,
+            waits_for_sync=(text("x-durability") or durability) != "written",
             stream=Retention(
                 max_age_ms=smaller(
                     span_ms(str(arguments.get("x-max-age", ""))),

@@ -369,7 +369,7 @@ class QueueActor(Actor[QueueMessage]):
         if self._features.stream is not None:
             return StreamLead(
                 self.uid,
-                self._features.stream,
+                self._features,
                 log=self._log,
                 context=self._context,
                 ref=self.ref,

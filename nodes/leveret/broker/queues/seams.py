@@ -75,7 +75,14 @@ class QueueLog(Protocol):
         """Return the bytes of log entry `entry`, which holds a live message."""
 
 
-def read_record(log: QueueLog, location: Location) -> memoryview:
+class Entries(Protocol):
+    """The part of a `QueueLog` from which messages are read."""
+
+    def read(self, entry: int) -> memoryview:
+        """Return the bytes of an entry."""
+
+
+def read_record(log: Entries, location: Location) -> memoryview:
     """Return a stored message."""
     entry = log.read(location.entry)
     return entry[location.offset : location.offset + location.size]
@@ -130,6 +137,9 @@ class QueueContext(Protocol):
 
     def selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer; only the consumer's protocol can read it."""
+
+    def record_of(self, stream: str, message: bytes, filter_value: str | None) -> bytes:
+        """Return the stored form of a message that was published with the stream protocol."""
 
     def now_ms(self) -> int:
         """Return the time by the node's clock."""

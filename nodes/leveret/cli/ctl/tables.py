@@ -60,6 +60,7 @@ def node_table(status: NodeStatus) -> None:
         ("clients", _places(status.amqp, status.amqp_tls)),
         *_optional("MQTT", _places(status.mqtt, status.mqtt_tls)),
         *_optional("STOMP", _places(status.stomp, status.stomp_tls)),
+        *_optional("Streams", _places(status.stream, status.stream_tls)),
         ("nodes", status.peers or "none, this is a single node"),
         ("linked to", _numbers(status.linked)),
         ("leads groups", _numbers(led)),

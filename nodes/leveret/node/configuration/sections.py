@@ -302,6 +302,51 @@ class StompSection:
 
 
 @dataclass(frozen=True, kw_only=True)
+class StreamSection:
+    """The ports for the stream protocol. If you set no address, the node opens no port for it."""
+
+    listen: tuple[Address, ...] = ADDRESSES(
+        (),
+        "Addresses for the stream protocol without TLS, usually port 5552. If the node has several"
+        " processes, the second one uses the next port, and so on.",
+    )
+    tls_listen: tuple[Address, ...] = ADDRESSES(
+        (),
+        "Addresses for the stream protocol with TLS, usually port 5551, with the certificates of"
+        " `amqp`. If the node has several processes, the second one uses the previous port, and so"
+        " on.",
+    )
+    advertise: tuple[Address, ...] = ADDRESSES(
+        (),
+        "The address that clients are told to connect to when they look for this node. Needed if"
+        " the node is in a container or behind a load balancer. Each node needs its own address.",
+        default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
+    )
+    tls_advertise: tuple[Address, ...] = ADDRESSES(
+        (),
+        "The same for clients that use TLS. The node's certificate must contain the host.",
+        default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
+    )
+
+    def of_process(self, number: int) -> StreamSection:
+        """Return the addresses of a machine's process `number`; the first process has number 1.
+
+        Processes can't share a port, because clients must reach the one that has their stream.
+        Ports with TLS count down, so that the usual ports 5551 and 5552 never collide.
+        """
+
+        def moved(addresses: tuple[Address, ...], step: int) -> tuple[Address, ...]:
+            return tuple(at._replace(port=at.port and at.port + step) for at in addresses)
+
+        return StreamSection(
+            listen=moved(self.listen, number - 1),
+            advertise=moved(self.advertise, number - 1),
+            tls_listen=moved(self.tls_listen, 1 - number),
+            tls_advertise=moved(self.tls_advertise, 1 - number),
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
 class ProcessorsSection:
     """Which hosts outside the cluster processors can call."""
 
@@ -544,6 +589,7 @@ class NodeConfig:
     amqp: AmqpSection = AmqpSection()
     mqtt: MqttSection = MqttSection()
     stomp: StompSection = StompSection()
+    stream: StreamSection = StreamSection()
     processors: ProcessorsSection = ProcessorsSection()
     management: ManagementSection = ManagementSection()
     peers: PeersSection = PeersSection()
@@ -570,6 +616,7 @@ SECTIONS: dict[str, type] = {
     "amqp": AmqpSection,
     "mqtt": MqttSection,
     "stomp": StompSection,
+    "stream": StreamSection,
     "processors": ProcessorsSection,
     "management": ManagementSection,
     "peers": PeersSection,

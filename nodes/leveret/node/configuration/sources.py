@@ -33,6 +33,7 @@ from .sections import (
     ProcessorsSection,
     StompSection,
     StorageSection,
+    StreamSection,
     environment_name,
     is_any,
 )
@@ -154,6 +155,7 @@ class _Found:
             amqp=self._section(AmqpSection, "amqp"),
             mqtt=self._section(MqttSection, "mqtt"),
             stomp=self._section(StompSection, "stomp"),
+            stream=self._section(StreamSection, "stream"),
             processors=self._section(ProcessorsSection, "processors"),
             management=self._section(ManagementSection, "management"),
             peers=self._section(PeersSection, "peers"),
@@ -382,22 +384,23 @@ def _check_tls(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
             " peers.tls_certificate and peers.tls_key, or listen on 127.0.0.1",
         )
     for key in ("advertise", "tls_advertise"):
-        if any(is_any(address.host) or not address.port for address in getattr(amqp, key)):
-            wrong(
-                f"amqp.{key}",
-                "this is announced to clients; give a host and port that they can connect to",
-            )
+        for section in ("amqp", "stream"):
+            announced = getattr(getattr(config, section), key)
+            if any(is_any(address.host) or not address.port for address in announced):
+                wrong(
+                    f"{section}.{key}",
+                    "this is announced to clients; give a host and port that they can connect to",
+                )
+        if len(getattr(config.stream, key)) > 1:
+            wrong(f"stream.{key}", "the stream protocol has room for only one address; give one")
     if not (amqp.listen or amqp.tls_listen):
         wrong("amqp.listen", "clients need a port; give an address here or in amqp.tls_listen")
-    for user in ("amqp.tls_listen", "mqtt.tls_listen", "stomp.tls_listen", "management.tls_listen"):
+    for_clients = [f"{section}.tls_listen" for section in ("amqp", "mqtt", "stomp", "stream")]
+    for user in (*for_clients, "management.tls_listen"):
         for name in ("amqp.tls_certificate", "amqp.tls_key"):
             if config.value(user) and config.value(name) is None:
                 wrong(name, f"{user} needs a certificate and its key")
-    if (
-        (amqp.tls_listen or config.mqtt.tls_listen or config.stomp.tls_listen)
-        and amqp.tls_verify != "none"
-        and amqp.tls_ca is None
-    ):
+    if any(map(config.value, for_clients)) and amqp.tls_verify != "none" and amqp.tls_ca is None:
         wrong(
             "amqp.tls_ca", f"this file is needed to verify clients (tls_verify = {amqp.tls_verify})"
         )

@@ -279,7 +279,7 @@ def provide_credentials(
     tls = _configured_tls(config) or (kept.tls if kept else None)
     is_alone = set(member.members) == {member.node}
     if member.listen is not None and is_alone and member.is_founder:
-        needs_tls = tls is None and not _is_local(member.listen.host)
+        needs_tls = tls is None and not is_local(member.listen.host)
         if needs_tls or not token:
             token = token or random_bytes(32)
             made = found_cluster(
@@ -437,7 +437,8 @@ def _is_given(config: NodeConfig, name: str) -> bool:
     return config.origin(name) != "default"
 
 
-def _is_local(host: str) -> bool:
+def is_local(host: str) -> bool:
+    """Return whether only this machine can reach a host."""
     try:
         return is_loopback(host)
     except ValueError:  # a name

@@ -138,6 +138,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     mqtt_tls: list[str] = []
     stomp: list[str] = []
     stomp_tls: list[str] = []
+    stream: list[str] = []
+    stream_tls: list[str] = []
 
 
 class NodeSeen(msgspec.Struct, frozen=True, kw_only=True):

@@ -77,10 +77,10 @@ class Peek(LeadAction["list[Peeked]"]):
         if self._only_delayed:
             self.reply([])
             return
-        live = lead.state.live_from(lead.state.nth_live(self._offset))
+        records = lead.records_from(self._offset)
         self._answer(
-            self._described(self._offset + at, sequence, "ready", Record(lead.record(location)))
-            for at, (sequence, location) in zip(range(self._count), live, strict=False)
+            self._described(self._offset + at, sequence, "ready", Record(record))
+            for at, (sequence, record) in zip(range(self._count), records, strict=False)
         )
 
     def _answer(self, looks: Iterable[Peeked | None]) -> None:

@@ -13,7 +13,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import HEADERS, Properties, flags
 from leveret.broker.queues.replicated.state import Location
-from leveret.broker.queues.seams import QueueLog
+from leveret.broker.queues.seams import Entries
 from leveret.broker.stream_arguments import Filter
 
 VALUE_HEADER: Final = "x-stream-filter-value"
@@ -25,7 +25,7 @@ KEPT_MAX: Final = 4_096
 class FilterValues:
     """The filter values of a stream's messages, read when a consumer asks for them."""
 
-    def __init__(self, log: QueueLog) -> None:
+    def __init__(self, log: Entries) -> None:
         self._log = log
         self._known: OrderedDict[int, tuple[str, ...]] = OrderedDict()
         self._entry: tuple[int, memoryview] = (-1, memoryview(b""))
@@ -38,7 +38,7 @@ class FilterValues:
             if self._entry[0] != location.entry:
                 self._entry = location.entry, self._log.read(location.entry)
             octets = self._entry[1][location.offset : location.offset + location.size]
-            values = self._known[sequence] = _values_of(octets)
+            values = self._known[sequence] = values_of(octets)
             if len(self._known) > KEPT_MAX:
                 self._known.popitem(last=False)
         if not values:
@@ -46,7 +46,8 @@ class FilterValues:
         return any(value in wanted[0] for value in values)
 
 
-def _values_of(octets: memoryview) -> tuple[str, ...]:
+def values_of(octets: memoryview) -> tuple[str, ...]:
+    """Return the filter values of a stored message."""
     header = Record(octets).header
     if not flags(header) & HEADERS or _OCTETS not in header:
         return ()

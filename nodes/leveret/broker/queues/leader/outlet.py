@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.broker.queues.messages import ForLead
-    from leveret.broker.queues.seams import QueueContext, QueueLog
+    from leveret.broker.queues.seams import Entries, QueueContext
 
     from .consumer import Consumer, Delivery
 
@@ -92,7 +92,7 @@ class Outlet:
             self._context.send(node, self._uid, protocol.reply_on_link(request, answer))
 
 
-def read_records(log: QueueLog, deliveries: Iterable[Delivery]) -> list[bytes | memoryview]:
+def read_records(log: Entries, deliveries: Iterable[Delivery]) -> list[bytes | memoryview]:
     """Return the messages of `deliveries` as they are stored, without copying them."""
     records: list[bytes | memoryview] = []
     last, entry = -1, memoryview(b"")

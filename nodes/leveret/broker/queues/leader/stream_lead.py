@@ -13,6 +13,7 @@ Clients count from 0 (offsets), the log from 1 (sequences).
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues import protocol
@@ -25,14 +26,14 @@ from .chores import AlarmClock
 from .consumer import WINDOW_BYTES, Consumer, Delivery
 from .filters import FilterValues
 from .outlet import Outlet, read_records
+from .unpacking import Unpacking
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from leveret.actors import Ref
-    from leveret.broker.queues.features import QueueFeatures, Retention
+    from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.messages import ForLead
-    from leveret.broker.queues.replicated.state import Location
     from leveret.broker.queues.seams import QueueContext, QueueLog
     from leveret.broker.stream_arguments import Filter, Start
 
@@ -42,11 +43,14 @@ if TYPE_CHECKING:
 LOOKED_AT_MAX: Final = 1_000
 """Messages at which a turn looks for a consumer with a filter; others wait meanwhile."""
 
+UNPACKED_BYTES_MAX: Final = 8 << 20
+"""Bytes of chunks that a turn unpacks; after that, each reader gets only one more message."""
+
 ROUND: Final = 4_000
 """Messages, and KiB of them, that a turn hands out to all readers; others wait meanwhile."""
 
 RETENTION_STEP: Final = 20_000
-"""Messages that one command ends at most: a stream that is cut by millions takes its time."""
+"""Messages or chunks that one command ends at most, so that it doesn't hold up the node."""
 
 
 class Reader(Consumer):
@@ -81,7 +85,7 @@ class StreamLead:
     def __init__(
         self,
         uid: int,
-        retention: Retention,
+        features: QueueFeatures,
         *,
         log: QueueLog,
         context: QueueContext,
@@ -91,7 +95,8 @@ class StreamLead:
     ) -> None:
         """Lead stream `uid`, by what its log has now.  ref: the queue's actor."""
         self.uid = uid
-        self._retention = retention
+        assert features.stream is not None
+        self._retention = features.stream
         self._log = log
         self._context = context
         self._ref = ref
@@ -100,7 +105,8 @@ class StreamLead:
         self._readers: dict[ConsumerKey, Reader] = {}
         self._wanted: dict[ConsumerKey, Filter] = {}
         """What was said of consumers that are to follow."""
-        self._values = FilterValues(log)
+        self._messages = Unpacking(log, partial(_convert, context, features.name))
+        self._values = FilterValues(self._messages)
         self._cut = 0
         """What retention ends last, as far as it is on its way through the log."""
         self._alarm = AlarmClock(context, ref)
@@ -114,9 +120,16 @@ class StreamLead:
         """Have the log apply `command`."""
         self._log.submit(command, done)
 
-    def record(self, location: Location) -> memoryview:
-        """Return a stored message."""
-        return read_record(self._log, location)
+    def records_from(self, position: int) -> Iterator[tuple[int, memoryview]]:
+        """Yield sequence numbers and stored messages; the oldest message has `position` 0."""
+        state, passed = self.state, 0
+        for sequence, location in self._messages.messages_from(state, state.first + position):
+            if location is not None:
+                yield sequence, read_record(self._messages, location)
+            else:
+                passed += 1
+            if passed == LOOKED_AT_MAX or self._messages.unpacked_bytes > UNPACKED_BYTES_MAX:
+                return
 
     @property
     def is_current(self) -> bool:
@@ -145,6 +158,7 @@ class StreamLead:
         state = self.state
         if not state.is_paused:
             self._deliver(state)
+        self._messages.forget()
         self._retain(state)
 
     def _deliver(self, state: QueueState) -> None:
@@ -239,7 +253,7 @@ class StreamLead:
         return (
             [delivery.sequence for delivery in deliveries],
             [False] * len(deliveries),
-            read_records(self._log, deliveries),
+            read_records(self._messages, deliveries),
         )
 
     def _next_of(self, reader: Reader, state: QueueState) -> list[Delivery]:
@@ -249,10 +263,14 @@ class StreamLead:
         if room <= 0 or reader.position >= state.next:
             return deliveries
         passed = 0
-        for sequence, location in state.live_from(reader.position):
+        for sequence, location in self._messages.messages_from(state, reader.position):
+            if self._messages.unpacked_bytes > UNPACKED_BYTES_MAX and (deliveries or passed):
+                self._ref.tell(Wake())
+                break
             reader.position = sequence + 1
-            if reader.wanted is not None and not self._values.wants(
-                reader.wanted, sequence, location
+            if location is None or (
+                reader.wanted is not None
+                and not self._values.wants(reader.wanted, sequence, location)
             ):
                 passed += 1
                 if passed == LOOKED_AT_MAX:
@@ -276,7 +294,7 @@ class StreamLead:
             return
         behind = max(self._behind_too_old(state), self._behind_too_much(state))
         if behind > state.first:
-            self._cut = min(behind, state.first + RETENTION_STEP) - 1
+            self._cut = _end_of_step(state, behind) - 1
             command = machine.settle(self.uid, [(state.first, self._cut)])
             self._log.submit(command, _nothing, is_urgent=False)
         elif self._retention.max_age_ms is not None and state.arrivals is not None:
@@ -294,12 +312,12 @@ class StreamLead:
         if self._retention.max_bytes is None:
             return 0
         excess = state.size_bytes - self._retention.max_bytes
-        first = behind = state.first
-        for sequence, location in state.live_from(first) if excess > 0 else ():
+        behind = state.first
+        for count, (sequence, part) in enumerate(state.parts_from(behind) if excess > 0 else ()):
             behind = sequence
-            if excess <= 0 or behind - first >= RETENTION_STEP:
+            if excess <= 0 or count == RETENTION_STEP:
                 break
-            excess -= location.size
+            excess -= part.size
         return behind
 
     def _purge(self, node: int, request: int) -> None:
@@ -313,6 +331,20 @@ class StreamLead:
             machine.settle(self.uid, [(state.first, state.next - 1)]),
             lambda _: self._outlet.reply(node, request, protocol.Purged(count)),
         )
+
+
+def _end_of_step(state: QueueState, behind: int) -> int:
+    """Return the first message that remains after one step of retention towards `behind`."""
+    if state.stream is None:
+        return min(behind, state.first + RETENTION_STEP)
+    for count, (sequence, _) in enumerate(state.parts_from(state.first)):
+        if sequence >= behind or count == RETENTION_STEP:
+            return sequence
+    return behind
+
+
+def _convert(context: QueueContext, stream: str, message: bytes, value: str | None) -> bytes:
+    return context.record_of(stream, message, value)
 
 
 def _nothing(_: object) -> None:

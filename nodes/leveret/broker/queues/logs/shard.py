@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Model
+from leveret.consensus import Configuration
 
 
 class ReplicatedGroup(Protocol):
@@ -28,6 +29,10 @@ class ReplicatedGroup(Protocol):
     @property
     def term(self) -> int:
         """The Raft term."""
+
+    @property
+    def configuration(self) -> Configuration:
+        """The group's members."""
 
     def submit(
         self,
@@ -81,6 +86,7 @@ class Shard:
         self._role_changed = role_changed
         self.reign = 0
         """Grows with each change of the group's role on this node, or of its leader."""
+        self._watchers: dict[int, dict[Callable[[], None], None]] = {}
         shard_machine.take_effects()  # of the replay at boot: nobody was there to hear them
         group.on_applied(self._applied)
         group.on_role(self._on_role)
@@ -104,6 +110,30 @@ class Shard:
     def is_visited(self) -> bool:
         """Whether this node has no copy of the shard: `state` knows no queue then."""
         return self._group.is_visited
+
+    @property
+    def replicas(self) -> Collection[int]:
+        """The nodes that have a copy of the shard."""
+        return self._group.configuration.voters.keys()
+
+    @property
+    def grouped(self) -> Collection[int]:
+        """The uids of the streams that have groups of consumers."""
+        return self._machine.grouped
+
+    def watch(self, uid: int, changed: Callable[[], None]) -> None:
+        """Call `changed` when this node's copy of a queue, or the shard's leader, has changed."""
+        self._watchers.setdefault(uid, {})[changed] = None
+
+    def unwatch(self, uid: int, changed: Callable[[], None]) -> None:
+        """Undo `watch`."""
+        del self._watchers[uid][changed]
+        if not self._watchers[uid]:
+            del self._watchers[uid]
+
+    def _tell_watchers(self, uids: Iterable[int]) -> None:
+        for changed in [one for uid in uids for one in self._watchers.get(uid, ())]:
+            changed()
 
     def state(self, uid: int) -> QueueState | None:
         """Return this node's copy of a queue's state; None before its first message."""
@@ -138,9 +168,13 @@ class Shard:
     def _on_role(self) -> None:
         self.reign += 1
         self._role_changed(self)
+        self._tell_watchers(self._watchers)
 
     def _applied(self) -> None:
         effects = self._machine.take_effects()
+        if self._watchers:
+            # A snapshot from the leader changes the queues without any effects.
+            self._tell_watchers(dict.fromkeys(one.uid for one in effects) or self._watchers)
         if not effects or not self._group.is_leader:
             return
         by_queue: dict[int, list[machine.Effect]] = {}

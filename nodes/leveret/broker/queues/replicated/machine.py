@@ -36,6 +36,8 @@ destination, lives, limit)``          lives that they have there, until it is fu
                                       on, where they are not known
 ====================================  =====================================================
 
+The commands of the stream protocol are in `stream_commands`.
+
 What a leader must do about it comes out as effects, collected until `take_effects`.
 """
 
@@ -54,6 +56,7 @@ import msgpack
 from leveret.broker.queues.features import DelayedRetry, Limit
 from leveret.storage import NewerFormat
 
+from . import stream_commands
 from .arrivals import Arrivals
 from .incoming import Incoming, Origin, move_messages
 from .message_life import Lives
@@ -62,9 +65,9 @@ from .state import QueueState, Range
 Way = tuple[int, list[int]]
 """The uid of a queue, and the bounds of the ranges of messages that go there."""
 
-VERSION: Final = 5
-"""Of a snapshot; older ones differ in what they leave out: 4 knew no streams, 3 no pauses and
-holds, 2 no lives, 1 no publishers."""
+VERSION: Final = 6
+"""Of a snapshot; older ones differ in what they leave out: 5 knew no stream protocol, 4 no streams,
+3 no pauses and holds, 2 no lives, 1 no publishers."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -155,7 +158,16 @@ class Measured:
         self.uid = uid
 
 
-Effect = Enqueued | Settled | Marked | Returned | Paused | Measured
+class Regrouped:
+    """Effect: a group of a stream's consumers has changed."""
+
+    __slots__ = ("uid",)
+
+    def __init__(self, uid: int) -> None:
+        self.uid = uid
+
+
+Effect = Enqueued | Settled | Marked | Returned | Paused | Measured | Regrouped
 
 
 def full(taken: int) -> tuple[str, int]:
@@ -319,6 +331,8 @@ class ShardMachine:
         self.dropped: dict[int, int] = {}
         """Deleted queues with the time (ms), so that a late message does not bring one back.
         Kept for `TOMBSTONE_MS`; what comes later still is swept up by the shard's leader."""
+        self.grouped: set[int] = set()
+        """The streams that have groups of consumers; an index, and no part of the snapshot."""
         self._effects: list[Effect] = []
 
     def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> object:
@@ -421,11 +435,36 @@ class ShardMachine:
             return OK
         if operation == DROP:
             queue = self.queues.pop(uid, None)
+            self.grouped.discard(uid)
             for old in [u for u, at in self.dropped.items() if at < stamp_ms - TOMBSTONE_MS]:
                 del self.dropped[old]
             self.dropped[uid] = stamp_ms
             return OK if queue is None else queue.live
+        if operation in stream_commands.OPERATIONS:
+            if uid in self.dropped:
+                return GONE
+            raw = memoryview(command)[4 + length :]
+            return self._apply_to_stream(head, raw, (index, offset + 4 + length), stamp_ms)
         return INVALID
+
+    def _apply_to_stream(
+        self, head: Sequence[Any], raw: memoryview, place: tuple[int, int], stamp_ms: int
+    ) -> object:
+        operation, uid = head[0], head[1]
+        if operation == stream_commands.QUERY:
+            return tuple(stream_commands.facts_of(self.queues.get(uid), head[2]))
+        queue = self._queue(uid)
+        if operation == stream_commands.APPEND:
+            first = queue.next
+            stream_commands.apply_append(queue, head, raw, place, stamp_ms)
+            if queue.next > first:
+                self._effects.append(Enqueued(uid, first, queue.next - first))
+            return OK
+        stream_commands.apply_other(queue, head)
+        if operation != stream_commands.STORE_OFFSET:
+            (self.grouped.add if queue.stream_state().groups else self.grouped.discard)(uid)
+            self._effects.append(Regrouped(uid))
+        return OK
 
     def _act(
         self, queue: QueueState, operation: int, values: Sequence[Any], stamp_ms: int
@@ -491,8 +530,10 @@ class ShardMachine:
         """Return the whole state; equal states give equal bytes."""
         queues = self.queues.values()
         version = 1
-        if any(queue.arrivals is not None for queue in queues):
+        if any(queue.stream is not None for queue in queues):
             version = VERSION
+        elif any(queue.arrivals is not None for queue in queues):
+            version = 5
         elif any(queue.has_actions for queue in queues):
             version = 4
         elif any(queue.has_traits or queue.returns or queue.spared for queue in queues):
@@ -520,4 +561,5 @@ class ShardMachine:
             raise NewerFormat("a snapshot of queues", version, VERSION)
         self.dropped = dict(dropped)
         self.queues = {wire[0]: QueueState.from_wire(wire) for wire in queues}
+        self.grouped = {uid for uid, one in self.queues.items() if one.stream and one.stream.groups}
         self._effects = []

@@ -7,6 +7,7 @@ A message is known by its sequence number, counted from 1 in each queue and neve
 Its bytes stay in the log entry that brought it; memory holds 17 bytes a message, in columns
 of up to `CHUNK_MESSAGES`, because a Python object a message would cost ten times as much.
 What only some messages have (`TRAITS`) is in columns of its own, where there is one.
+Messages that were published with the stream protocol aren't in these columns; see `chunks`.
 """
 
 from __future__ import annotations
@@ -14,11 +15,14 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from functools import partial
+from heapq import merge
 from itertools import accumulate, islice
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
 
 from .arrivals import Arrivals
 from .publishers import Publishers
+from .stream_state import StreamState
 
 CHUNK_MESSAGES: Final = 1024
 DENSE: Final = 8
@@ -37,6 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from .arrivals import ArrivalsWire
+    from .chunks import StoredChunk
 
     ChunkWire = (
         tuple[int, bytes, bytes, bytes, bytes | None]
@@ -155,6 +160,7 @@ class QueueState:
         "size_bytes",
         "spared",
         "spared_bytes",
+        "stream",
         "traits",
         "uid",
     )
@@ -195,6 +201,8 @@ class QueueState:
         """What is to be done with messages under the hold, should its leader be no more."""
         self.arrivals: Arrivals | None = None
         """When the messages came, of a stream."""
+        self.stream: StreamState | None = None
+        """None until a client of the stream protocol has written to the stream."""
         self._chunks: list[Chunk] = []
         self._firsts: list[int] = []
 
@@ -237,13 +245,41 @@ class QueueState:
         self.live += total
         return first
 
+    def stream_state(self) -> StreamState:
+        """Return `stream`, and create it if necessary."""
+        if self.stream is None:
+            self.stream = StreamState()
+            self.arrivals = self.arrivals or Arrivals()
+        return self.stream
+
+    def append_chunk(self, chunk: StoredChunk) -> None:
+        """Add the messages of a chunk that begins at `next`."""
+        self.stream_state().chunks.append(chunk)
+        assert self.arrivals is not None
+        self.arrivals.note(chunk.first, chunk.stamp_ms)
+        self.next += chunk.messages
+        self.live += chunk.messages
+        self.size_bytes += chunk.size
+
+    def parts_from(self, sequence: int) -> Iterator[tuple[int, Location | StoredChunk]]:
+        """As `live_from`, but also yield the chunks, starting with the one around `sequence`."""
+        if self.stream is None:
+            return self.live_from(sequence)
+        chunks = self.stream.chunks.starting_at(sequence)
+        return merge(self.live_from(sequence), chunks, key=itemgetter(0))
+
     def settle(self, ranges: Iterable[Range]) -> list[Range]:
         """End the messages in `ranges`; what is not there is passed over.
 
+        A chunk of a stream ends as a whole, together with its first message.
         Returns the ranges that lived until now.
         """
         killed: list[Range] = []
         for low, high in ranges:
+            if self.stream is not None:
+                for stored in self.stream.chunks.remove(low, high):
+                    killed.append((stored.first, stored.first + stored.messages - 1))
+                    self.size_bytes -= stored.size
             position = max(bisect_right(self._firsts, low) - 1, 0)
             while position < len(self._chunks):
                 chunk = self._chunks[position]
@@ -287,14 +323,19 @@ class QueueState:
     @property
     def first(self) -> int:
         """The first live message; if there is none, the one to come."""
-        if not self._chunks:
-            return self.next
-        chunk = self._chunks[0]
-        return chunk.first + (0 if chunk.dead is None else chunk.dead.find(0))
+        first = self.next
+        if self._chunks:
+            chunk = self._chunks[0]
+            first = chunk.first + (0 if chunk.dead is None else chunk.dead.find(0))
+        if self.stream is not None and self.stream.chunks:
+            return min(first, self.stream.chunks[0].first)
+        return first
 
     def first_of_last_entry(self) -> int:
         """Return the first live message that came with the last one; without any, the next."""
         first = self.next
+        if self.stream is not None and (last := self.stream.chunks.containing(first - 1)):
+            return last.first
         entry: int | None = None
         for chunk in reversed(self._chunks):
             for at in reversed(range(len(chunk))):
@@ -447,11 +488,11 @@ class QueueState:
         return ranges
 
     def live_entries(self) -> list[int]:
-        """Return the indexes of the log entries that hold a live message, ascending.
+        """Return the indexes of the log entries that hold a live message, in ascending runs.
 
         One may be there several times.
         """
-        entries: list[int] = []
+        entries = [] if self.stream is None else self.stream.chunks.log_entries()
         for chunk in self._chunks:
             column = chunk.entries
             if chunk.dead is not None:
@@ -485,6 +526,8 @@ class QueueState:
             more += [self.is_paused, self.hold, self.holds, self._moves_to_wire()]
         if self.arrivals is not None:
             more.append(self.arrivals.to_wire())
+        if self.stream is not None:
+            more.append(self.stream.to_wire())
         if self.publishers is not None or more:
             wire.append(None if self.publishers is None else self.publishers.to_wire())
         if more:
@@ -518,6 +561,11 @@ class QueueState:
                     state.moves, state.intent = moves
             if len(further) > 4:
                 state.arrivals = Arrivals.from_wire(cast("ArrivalsWire", further[4]))
+            if len(further) > 5:
+                state.stream = StreamState.from_wire(cast("Sequence[object]", further[5]))
+                for _, stored in state.stream.chunks.starting_at(0):
+                    state.live += stored.messages
+                    state.size_bytes += stored.size
         return state
 
 

@@ -57,6 +57,8 @@ async def status(parts: NodeParts) -> NodeStatus:
         mqtt_tls=[str(address) for address in endpoints.mqtt_tls],
         stomp=[str(address) for address in endpoints.stomp],
         stomp_tls=[str(address) for address in endpoints.stomp_tls],
+        stream=[str(address) for address in endpoints.stream],
+        stream_tls=[str(address) for address in endpoints.stream_tls],
         peers=str(endpoints.peers) if endpoints.peers else None,
         linked=sorted(parts.peers.up),
         alarms=parts.alarms.texts(),
@@ -116,6 +118,8 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     mqtt_tls: list[str] = []
     stomp: list[str] = []
     stomp_tls: list[str] = []
+    stream: list[str] = []
+    stream_tls: list[str] = []
 
 
 @operation(right=MANAGEMENT)
@@ -133,6 +137,8 @@ async def health(parts: NodeParts) -> NodeHealth:
         mqtt_tls=[str(address) for address in parts.endpoints.mqtt_tls],
         stomp=[str(address) for address in parts.endpoints.stomp],
         stomp_tls=[str(address) for address in parts.endpoints.stomp_tls],
+        stream=[str(address) for address in parts.endpoints.stream],
+        stream_tls=[str(address) for address in parts.endpoints.stream_tls],
         management=list(parts.endpoints.management),
         critical_groups=[
             group

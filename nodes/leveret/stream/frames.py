@@ -1,0 +1,324 @@
+"""What clients of the stream protocol send, and the codes with which the server answers. Pure.
+
+The fields of each frame are listed in the order in which they are on the wire. Their annotations
+tell `codec` how to read them.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import ClassVar, Final, NamedTuple, NewType
+
+import msgspec
+
+from leveret.amqp.errors import ProtocolError
+
+U8 = NewType("U8", int)
+U16 = NewType("U16", int)
+I16 = NewType("I16", int)
+U32 = NewType("U32", int)
+U64 = NewType("U64", int)
+
+RESPONSE: Final = 0x8000
+"""Added to the key of a request."""
+CONFIRM: Final = 3
+PUBLISH_ERROR: Final = 4
+DELIVER: Final = 8
+METADATA_UPDATE: Final = 16
+CONSUMER_UPDATE: Final = 26
+
+REFERENCE_BYTES_MAX: Final = 255
+
+
+class Code(IntEnum):
+    """The result of a request."""
+
+    OK = 1
+    NO_STREAM = 2
+    SUBSCRIPTION_ID_IN_USE = 3
+    NO_SUBSCRIPTION = 4
+    STREAM_EXISTS = 5
+    NOT_AVAILABLE = 6
+    UNKNOWN_MECHANISM = 7
+    LOGIN_FAILED = 8
+    NO_ACCESS_TO_VHOST = 12
+    UNKNOWN_FRAME = 13
+    FRAME_TOO_LARGE = 14
+    INTERNAL_ERROR = 15
+    ACCESS_REFUSED = 16
+    PRECONDITION_FAILED = 17
+    NO_PUBLISHER = 18
+    NO_OFFSET = 19
+    OTHER_MECHANISM = 20
+    OTHER_USER = 21
+
+
+class Refused(ProtocolError):
+    """A request failed. The client gets only the code, so the reason goes to the log."""
+
+    def __init__(self, code: Code, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
+
+
+class Start(IntEnum):
+    """Where a subscription starts."""
+
+    UNCHANGED = 0
+    """In the answer to a consumer update: where `Subscribe` said."""
+    FIRST = 1
+    LAST = 2
+    NEXT = 3
+    OFFSET = 4
+    TIMESTAMP = 5
+
+
+class OffsetSpec(NamedTuple):
+    """A `Start`, and its offset or its time in milliseconds."""
+
+    start: Start
+    value: int = 0
+
+
+class Frame(msgspec.Struct, gc=False):
+    """Something that a client sends."""
+
+    KEY: ClassVar[int]
+
+
+class Request(Frame):
+    """A frame that gets a response."""
+
+    correlation: U32
+
+
+class DeclarePublisher(Request):
+    """Reserves a publisher's id. With a reference, the stream drops duplicates."""
+
+    KEY = 1
+    publisher: U8
+    reference: str
+    stream: str
+
+
+class Publish(Frame):
+    """Entries for a stream; `codec` has its own loop for them."""
+
+    KEY = 2
+    publisher: int
+    ids: list[bytes]
+    """The publishing id of each entry, as it is on the wire."""
+    entries: list[bytes]
+    messages: int
+    values: list[str | None]
+    """The filter value of each entry; empty in version 1 of the frame."""
+    invalid: list[bytes]
+    """The ids of entries that exceed a limit. They aren't in the other lists."""
+    size_bytes: int
+
+
+class QueryPublisherSequence(Request):
+    """Asks for the highest publishing id that the stream has stored for a reference."""
+
+    KEY = 5
+    reference: str
+    stream: str
+
+
+class DeletePublisher(Request):
+    """Frees a publisher's id."""
+
+    KEY = 6
+    publisher: U8
+
+
+class Subscribe(Request):
+    """Starts to read a stream. Each credit allows one chunk."""
+
+    KEY = 7
+    subscription: U8
+    stream: str
+    spec: OffsetSpec
+    credit: U16
+    properties: dict[str, str]
+
+
+class Credit(Frame):
+    """Allows more chunks, or fewer if it is negative."""
+
+    KEY = 9
+    subscription: U8
+    credit: I16
+
+
+class StoreOffset(Frame):
+    """Stores an offset under a name."""
+
+    KEY = 10
+    reference: str
+    stream: str
+    offset: U64
+
+
+class QueryOffset(Request):
+    """Asks for a stored offset."""
+
+    KEY = 11
+    reference: str
+    stream: str
+
+
+class Unsubscribe(Request):
+    """Ends a subscription."""
+
+    KEY = 12
+    subscription: U8
+
+
+class Create(Request):
+    """Creates a stream."""
+
+    KEY = 13
+    stream: str
+    arguments: dict[str, str]
+
+
+class Delete(Request):
+    """Deletes a stream."""
+
+    KEY = 14
+    stream: str
+
+
+class Metadata(Request):
+    """Asks which nodes lead streams and have replicas of them."""
+
+    KEY = 15
+    streams: list[str]
+
+
+class PeerProperties(Request):
+    """The first frame of a connection."""
+
+    KEY = 17
+    properties: dict[str, str]
+
+
+class SaslHandshake(Request):
+    """Asks for the login mechanisms."""
+
+    KEY = 18
+
+
+class SaslAuthenticate(Request):
+    """Logs in, or renews the password of an open connection."""
+
+    KEY = 19
+    mechanism: str
+    response: bytes
+
+
+class Tune(Frame):
+    """The client's answer to the server's proposal."""
+
+    KEY = 20
+    frame_max: U32
+    heartbeat_s: U32
+
+
+class Open(Request):
+    """Chooses the virtual host."""
+
+    KEY = 21
+    vhost: str
+
+
+class Close(Request):
+    """Ends the connection."""
+
+    KEY = 22
+    code: U16
+    reason: str
+
+
+class CloseAnswer(Frame):
+    """The client agrees to end the connection."""
+
+    KEY = RESPONSE | Close.KEY
+
+
+class Heartbeat(Frame):
+    """Shows that the client is alive."""
+
+    KEY = 23
+
+
+class Route(Request):
+    """Asks for the partitions of a super stream that get messages with a routing key."""
+
+    KEY = 24
+    routing_key: str
+    super_stream: str
+
+
+class Partitions(Request):
+    """Asks for all partitions of a super stream."""
+
+    KEY = 25
+    super_stream: str
+
+
+class ConsumerUpdateAnswer(Frame):
+    """The client has activated or deactivated a single active consumer."""
+
+    KEY = RESPONSE | CONSUMER_UPDATE
+    correlation: U32
+    code: U16
+    spec: OffsetSpec
+
+
+class ExchangeCommandVersions(Request):
+    """Lists the keys that the client knows, each with its lowest and highest version."""
+
+    KEY = 27
+    versions: list[tuple[U16, U16, U16]]
+
+
+class StreamStats(Request):
+    """Asks for the first and last offsets of a stream."""
+
+    KEY = 28
+    stream: str
+
+
+class CreateSuperStream(Request):
+    """Creates an exchange, its partitions and their bindings."""
+
+    KEY = 29
+    name: str
+    partitions: list[str]
+    binding_keys: list[str]
+    arguments: dict[str, str]
+
+
+class DeleteSuperStream(Request):
+    """Deletes an exchange and its partitions."""
+
+    KEY = 30
+    name: str
+
+
+class ResolveOffsetSpec(Request):
+    """Asks at which offset a subscription would start."""
+
+    KEY = 31
+    stream: str
+    spec: OffsetSpec
+    properties: dict[str, str]
+
+
+FRAMES: Final[dict[int, type[Frame]]] = {
+    kind.KEY: kind
+    for kind in (*Frame.__subclasses__(), *Request.__subclasses__())
+    if kind is not Request
+} | {RESPONSE | Tune.KEY: Tune}
