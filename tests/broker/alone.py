@@ -11,6 +11,15 @@ from leveret.broker.queues.replicated.state import QueueState
 NODE = 1
 
 
+class Unrecorded:
+    """A recorder that forgets all reports."""
+
+    quiet = range(1 << 62)
+
+    def __getattr__(self, name: str) -> object:
+        return lambda *_, **__: None
+
+
 class Alone:
     """The log and the node (a `QueueLog`, a `QueueContext`) of one lead whose clock is set by hand.
 
@@ -28,6 +37,7 @@ class Alone:
         self.entries: list[bytes] = []
         self.clock_ms = clock_ms
         self.deaths: Counter[Reason] = Counter()
+        self.recorder = Unrecorded()
 
     # Of the log
 

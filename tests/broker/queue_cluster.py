@@ -47,6 +47,7 @@ from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import Alarm, Desk
+from tests.broker.alone import Unrecorded
 from tests.support.links import carried
 
 UID = 7
@@ -82,6 +83,7 @@ class Node:
         self.machine = ShardMachine()
         self.applied = 0
         self.deaths: Counter[Reason] = Counter()
+        self.recorder = Unrecorded()
         self.view: tuple[int, int | None] = (0, None)
         self.reign = 0
         self.outbox: deque[tuple[bytes, Callable[[object], None]]] = deque()

@@ -129,6 +129,7 @@ members         200 GET    /api/queues/{vhost}/{queue}/origins
 members         200 POST   /api/queues/{vhost}/{queue}/move
 members         200 POST   /api/queues/{vhost}/{queue}/discard
 members         404 DELETE /api/queues/{vhost}/{queue}/delayed/{sequence}
+tagged          200 GET    /api/trace/{value}
 tagged          200 GET    /api/delayed
 viewers         200 GET    /api/delayed/{vhost}
 tagged          200 GET    /api/dead-letters
@@ -224,6 +225,7 @@ NAMES = {
     "node": "node-1",
     "group": "1",
     "sequence": "1",
+    "value": "x",
     "within": "1",
     "unit": "days",
     "password": "x",

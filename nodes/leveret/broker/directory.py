@@ -18,7 +18,8 @@ from leveret.transport import NodeId, Peers
 from .announcements.announcer import Announcer
 from .announcements.firehose import Firehose
 from .announcements.news import News
-from .exchange import ExchangeActor, Hand
+from .arguments import decode_arguments
+from .exchange import ExchangeActor, Hand, headers_of
 from .queues.features import features_of
 from .queues.later_expiry import present_arguments
 from .queues.links import CHANNEL, QueueLinks
@@ -30,7 +31,9 @@ from .queues.put_aside import PutAside
 from .queues.queue import QueueActor
 from .queues.seams import Desk, Destination
 from .replies import ReplyDesk
+from .routing.explaining import explain, reasons
 from .tallies import Tallies
+from .tracing.recorder import Recorder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -77,8 +80,9 @@ class Directory:
         record_of: Callable[[str, bytes, str | None], bytes],
         parks_dead_letters: bool = False,
         durability: str = "synced",
+        trace_bytes: int = 0,
     ) -> None:
-        """durability: of queues for which nothing else says it."""
+        """durability: of queues for which nothing else says it. trace_bytes: see `Recorder`."""
         self._record_of = record_of
         self._timers = timers
         self._compile_selector = compile_selector
@@ -95,6 +99,15 @@ class Directory:
         self.replies = ReplyDesk(node=node, links=links)
         self.announcer = Announcer(catalog, self.exchange)
         self.firehose = Firehose(catalog, self.announcer, node=node)
+        self.recorder = Recorder(
+            catalog,
+            policies,
+            links,
+            node=node,
+            reasons=self._reasons,
+            now_ms=wall_clock_ms,
+            memory_bytes=trace_bytes,
+        )
         self.tallies = Tallies(catalog, links)
         self.parking = Parking(
             catalog,
@@ -181,6 +194,16 @@ class Directory:
         if not tell(ref, run):
             run.answer(taken=0)
         return True
+
+    def _reasons(self, vhost: str, run: PublishRun) -> Mapping[str, str]:
+        """Return which bindings lead a run to each of its queues."""
+        router = self._routers.router(vhost, run.exchange)
+        if router is None:
+            return {}
+        headers = headers_of(run.records[0]) if router.routes_one_by_one else {}
+        alternate = self.policies.alternate
+        ways = explain(self._routers, router, run.routing_key, headers, alternate=alternate)
+        return reasons(ways, decode_arguments)
 
     def queue(self, uid: int) -> Ref[QueueMessage] | None:
         """Return the actor of a queue, or None if the catalog has none of that uid."""

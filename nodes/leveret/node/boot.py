@@ -211,6 +211,7 @@ async def _run(
             directory = services.directory
             nursery.start_soon(parts.rates.run, directory.now_ms, directory.depth)
             nursery.start_soon(parts.pasts.run)
+            nursery.start_soon(directory.recorder.run)
             nursery.start_soon(admin.run)
             await nursery.start(replicas.run)
             if member.listen is not None:  # alone, there is nobody to come or go
@@ -249,6 +250,7 @@ async def _run(
             await replicas.hand_over(HAND_OVER_S)
             ports.close()
             await ports.listener.close_all(SHUTDOWN_REASON)
+            directory.recorder.flush()
         await _write_last(replicas)
         nursery.cancel_scope.cancel()
 
@@ -298,6 +300,7 @@ def _services(ground: Ground, supervisor: Supervisor, timers: Timers) -> Service
         record_of=record_of,
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
+        trace_bytes=config.tracing.memory_bytes,
     )
     CatalogFollower(directory)
     for number, machine in enumerate(ground.shards, 1):

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, cast
 import trio
 
 from leveret.actors import Actor, ActorStopped, tell
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.run import Origin, PublishRun
 from leveret.broker.queues.messages import (
     Attach,
     ConsumerCancelled,
@@ -94,6 +94,8 @@ class ProcessorActor(Actor[object]):
         """
         self.place = place
         self.tally = tally
+        self._recorder = place.directory.recorder
+        self._origin = Origin(place.vhost, f'processor "{place.name}"', 0, "")
         self._nursery = nursery
         self.prefetch = prefetch
         """Messages that it may hold; `prepare` may still change it."""
@@ -210,6 +212,9 @@ class ProcessorActor(Actor[object]):
         self._untold.append(Written(consumer, message.attachment, len(message.records), size_bytes))
         if consumer is not self._consumer or self.is_stopping:
             return  # it is detached, or about to be, which gives them back
+        if message.uid not in self._recorder.quiet:
+            batch = message.sequences, message.records, message.redelivered
+            self._recorder.delivered(message.uid, self._origin, "", *batch, no_ack=False)
         for sequence, record in zip(message.sequences, message.records, strict=True):
             self._let_go(sequence)
             taken = self.held[sequence] = Taken(message.uid, sequence, record)
@@ -291,7 +296,7 @@ class ProcessorActor(Actor[object]):
             return
         for run in parcel.take_runs(self.ref):
             exchange = self.place.exchange(run.exchange)
-            run.is_told = True
+            run.is_told, run.sender = True, self._origin
             if exchange is None:
                 self.tally.waits_for = f"there is no exchange {run.exchange!r} to publish to"
                 run.taken = 0
@@ -327,6 +332,9 @@ class ProcessorActor(Actor[object]):
             self._let_go(sequence)
         self.tally.processed += len(sequences)
         self.tally.published += len(parcel.outgoing)
+        if self.place.uid not in self._recorder.quiet:
+            made = str(len(parcel.outgoing)), parcel.destination
+            self._recorder.settled(self.place.uid, self._origin, "processed", sequences, *made)
         self._tell_queue(Settle(sequences))
         self._end_if_done()
 

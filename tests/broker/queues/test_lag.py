@@ -18,6 +18,7 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.seams import Desk
 from leveret.client import Channel, connect
 from leveret.testing import broker
+from tests.broker.alone import Alone
 
 CHUNK = 60
 """Messages that a publisher sends each 2.4 ms: 25,000 a second."""
@@ -115,7 +116,7 @@ def test_only_a_publisher_to_one_queue_hears_that_it_is_behind() -> None:
     alone, spread = run(None), run(None)
     alone.waiting = spread.waiting = spread.queues = 2
     desk.incoming = [alone, spread]
-    intake = Intake(1, PLAIN, log=Log(), context=None, desk=desk, ref=None)  # type: ignore[arg-type]
+    intake = Intake(1, PLAIN, log=Log(), context=Alone(0), desk=desk, ref=None)  # type: ignore[arg-type]
     intake.lag = lag
 
     intake.submit_published()

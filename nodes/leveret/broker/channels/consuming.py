@@ -13,6 +13,8 @@ from .telling import tell_of_consumer, tell_queue, trace
 from .unacked import NOWHERE, Unacked
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.queues.messages import ConsumerTimedOut, Deliver, StreamPosition
     from leveret.broker.queues.protocol import Got
@@ -41,6 +43,7 @@ class Consuming:
         self._settling = settling
         self._counters = connection.services.counters
         self._counts = counts
+        self._recorder = connection.services.directory.recorder
         self.holders: dict[tuple[int, bool], ConsumerEntry] = {}
         """Of what basic.get took, by queue and whether it is not acknowledged."""
         self.replies: ReplyConsumer | None = None
@@ -117,6 +120,7 @@ class Consuming:
 
         The client may settle them as if they were its own; that means nothing any more.
         """
+        self._recorder.settled(message.uid, self._settling.client, "timed_out", message.sequences)
         lost = set(message.sequences)
         for unacked in self._settling.unsettled():
             if unacked.consumer is message.consumer and unacked.sequence in lost:
@@ -201,8 +205,25 @@ class Consuming:
             self._counts, message.uid, len(sequences), sum(redelivered), is_held=is_held
         )
         connection.written(message, len(sequences), size_bytes)
-        if connection.services.directory.firehose.traced:
-            trace(connection, self._channel, message.uid, records, redelivered)
+        if connection.services.directory.firehose.traced or message.uid not in self._recorder.quiet:
+            self._trace(entry, sequences, records, redelivered)
+
+    def _trace(
+        self,
+        entry: ConsumerEntry,
+        sequences: Sequence[int],
+        records: Sequence[bytes | memoryview],
+        redelivered: Sequence[bool],
+    ) -> None:
+        """Report deliveries to the firehose and to the recorder."""
+        uid, consumer = entry.uid, entry.consumer
+        if self._connection.services.directory.firehose.traced:
+            trace(self._connection, self._channel, uid, records, redelivered)
+        if uid not in self._recorder.quiet:
+            to, tag = self._settling.client, consumer.tag or ""
+            self._recorder.delivered(
+                uid, to, tag, sequences, records, redelivered, no_ack=consumer.no_ack
+            )
 
     def _refuse(self, message: Deliver, start: int = 0) -> None:
         """Give deliveries from position `start` on back unseen."""
@@ -250,7 +271,7 @@ class Consuming:
             unacked[self._tag] = Unacked(message.uid, sequence, message.consumer)
         self._counters.deliver(self._counts, message.uid, len(message.sequences))
         connection.written(message, len(message.sequences), size_bytes)
-        trace(connection, self._channel, message.uid, message.records, message.redelivered)
+        self._trace(entry, message.sequences, message.records, message.redelivered)
 
     def deliver_replies(self, message: Replies) -> None:
         """Write replies, unless their consumer is cancelled meanwhile."""
@@ -299,4 +320,4 @@ class Consuming:
                 frame_max=self._connection.frame_max,
             )
         )
-        trace(self._connection, self._channel, entry.uid, [got.record], [got.redelivered])
+        self._trace(entry, [got.sequence], [got.record], [got.redelivered])

@@ -10,7 +10,8 @@ from leveret.actors import tell
 from leveret.amqp import errors, spec
 from leveret.amqp.delivery import encode_record
 from leveret.amqp.properties import flags
-from leveret.broker.publishing.run import PublishRun
+from leveret.broker.publishing.run import Origin, PublishRun
+from leveret.broker.tracing.marks import OUTCOMES
 
 from .published import LOOKED_AT, NO_COPIES, checked
 from .sharing import PassOn
@@ -64,6 +65,10 @@ class Publishing:
         self._counts = counts
         self._directory = connection.services.directory
         self._vhost = connection.session.vhost
+        self._recorder = self._directory.recorder
+        self._sender = Origin(
+            self._vhost, connection.session.name, channel, connection.session.user
+        )
         self._rights = connection.rights
         self._flow = connection.flow
         self._numbering = numbering
@@ -114,8 +119,9 @@ class Publishing:
             if len(self._routes) >= ROUTES_MAX:
                 self._routes.clear()
             known = self._routes[event.route] = (event.exchange, event.routing_key, actor)
-        header, has_lives, copies = event.header, False, NO_COPIES
+        header, has_lives, is_recorded, copies = event.header, False, False, NO_COPIES
         if flags(header) & LOOKED_AT:
+            is_recorded = any(map(header.__contains__, self._recorder.signs))
             header, has_lives, copies = checked(
                 header,
                 user=self._connection.session.user,
@@ -159,6 +165,8 @@ class Publishing:
         self._counters.take(len(event.body))
         if has_lives:
             run.has_lives = True
+        if is_recorded:
+            run.is_recorded = True
         run.copies = copies
         if copies or run.size_bytes >= RUN_BYTES_MAX:
             self.send_run()
@@ -179,6 +187,9 @@ class Publishing:
 
     def send(self, run: PublishRun, actor: Ref[PublishRun]) -> None:
         """Have the exchange of `actor` take `run`, behind all runs before it."""
+        run.sender = self._sender
+        if run.is_recorded and run.routing_key == OUTCOMES:
+            self._recorder.unroutable(self._vhost, run)
         self._flow.sent(run)
         self.under_way += len(run.records)
         if run.is_owed:
@@ -210,6 +221,7 @@ class Publishing:
             self._returned.remove(run)
             returned = tuple(run.records)
         if run.is_dropped:
+            self._recorder.unroutable(self._vhost, run)
             if run.mandatory:
                 self._counters.returned += len(run.records)
                 self._counts.returned += len(run.records)

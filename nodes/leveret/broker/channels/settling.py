@@ -8,8 +8,10 @@ from typing import Final
 
 from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
+from leveret.broker.publishing.run import Origin
 from leveret.broker.queues.messages import Credit, Detach, GiveBack, LocalConsumer, Reject, Settle
 from leveret.broker.stream_arguments import not_supported
+from leveret.broker.tracing.archive import Kind
 
 from .entries import ConsumerEntry
 from .seams import Connection
@@ -41,6 +43,10 @@ class Settling:
         self._transaction = transaction
         self._counters = connection.services.counters
         self._counts = counts
+        self._recorder = connection.services.directory.recorder
+        session = connection.session
+        self.client = Origin(session.vhost, session.name, channel, session.user)
+        """Who gets and settles messages, for traces."""
         self.unacked = UnackedMessages()
         self.sharing: Sharing | None = None
         """How consumers share the limit of unacknowledged messages; None: there is none."""
@@ -155,6 +161,9 @@ class Settling:
         for unacked in taken:
             by_consumer.setdefault(unacked.consumer, (unacked.uid, []))[1].append(unacked.sequence)
         for consumer, (uid, sequences) in by_consumer.items():
+            if uid not in self._recorder.quiet:
+                kind: Kind = "requeued" if end == "requeue" else "rejected"
+                self._recorder.settled(uid, self.client, kind, sequences)
             if end == "requeue":
                 tell_queue(self._connection, uid, GiveBack(consumer, sequences, delivered=True))
             else:
@@ -175,6 +184,8 @@ class Settling:
         to_settle, self._to_settle = self._to_settle, {}
         for uid, sequences in to_settle.items():
             self._counters.settled += len(sequences)
+            if uid not in self._recorder.quiet:
+                self._recorder.settled(uid, self.client, "acknowledged", sequences)
             is_urgent = self._is_short(uid, len(sequences))
             tell_queue(self._connection, uid, Settle(sequences, is_urgent=is_urgent))
         if self._read:
@@ -225,6 +236,8 @@ class Settling:
         for unacked in self.unsettled():
             held.setdefault(unacked.consumer, []).append(unacked.sequence)
         for consumer, uid in {**self.leaving, **consumers}.items():
+            if consumer in held and uid not in self._recorder.quiet:
+                self._recorder.settled(uid, self.client, "returned", held[consumer])
             seen = held.get(consumer, ()) if is_known else None
             tell_queue(self._connection, uid, Detach(consumer, seen))
         self.leaving.clear()

@@ -185,6 +185,10 @@ def _is_age(value: object) -> bool:
     return isinstance(value, str) and _AGE.fullmatch(value) is not None
 
 
+def _is_percentage(value: object) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value <= 100
+
+
 def _is_anything(_: object) -> bool:
     return True
 
@@ -209,6 +213,7 @@ _SHARED_CHECKS: Final = {
     "consumer-timeout": _check(_at_least(0), "is not a valid consumer timeout"),
     "overflow": _check(_one_of(*OVERFLOWS), "is not a valid overflow value"),
     "target-group-size": _check(_at_least(1), "is not a valid target group size"),
+    "trace": _check(_is_percentage, "is not a percentage of messages to trace, from 0 to 100"),
 }
 """The keys of both kinds of policies; a check returns what is wrong, to stand behind the value."""
 

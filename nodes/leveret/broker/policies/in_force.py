@@ -164,6 +164,10 @@ class Policies:
         """Return the policy that is in force for `exchange`."""
         return _first_of_exchange(self._rules(exchange.vhost).ordinary, exchange)
 
+    def exchange_definition(self, exchange: Exchange) -> Mapping[str, object]:
+        """Return what the policy that is in force for `exchange` says."""
+        return self._definition(self.of_exchange(exchange))
+
     def with_set(self, policy: Policy) -> Callable[[Queue | Exchange], Policy | None]:
         """Return what tells of a queue or exchange which policy is in force once `policy` is set.
 
@@ -190,7 +194,7 @@ class Policies:
             return self._alternates[exchange]
         name = decode_arguments(exchange.arguments).get("alternate-exchange")
         if name is None:
-            name = self._definition(self.of_exchange(exchange)).get("alternate-exchange")
+            name = self.exchange_definition(exchange).get("alternate-exchange")
         if len(self._alternates) >= ALTERNATES_MAX:
             self._alternates.clear()
         self._alternates[exchange] = answer = name if isinstance(name, str) else None

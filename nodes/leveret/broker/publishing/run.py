@@ -36,6 +36,10 @@ class Origin(NamedTuple):
     user: str
 
 
+BROKER: Final = Origin("", "", 0, "")
+"""Stands for the broker itself, where no client acts."""
+
+
 class PublishRun:
     """Consecutive messages of one channel with one exchange and routing key.
 
@@ -58,6 +62,7 @@ class PublishRun:
         "has_lives",
         "is_dropped",
         "is_owed",
+        "is_recorded",
         "is_routed",
         "is_told",
         "lag",
@@ -67,6 +72,7 @@ class PublishRun:
         "queues",
         "records",
         "routing_key",
+        "sender",
         "size_bytes",
         "taken",
         "waiting",
@@ -131,6 +137,9 @@ class PublishRun:
         """Further routing keys, of a run of one message."""
         self.origin: Origin | None = None
         """Who published it, if its virtual host is traced."""
+        self.sender = BROKER
+        self.is_recorded = False
+        """It has tasks or dead letters, whose events are always recorded."""
         self.budget: Budget | None = None
         """Where it is counted until it comes home, though its connection may be gone by then."""
         self.copied: Callable[[int], None] | None = None
@@ -180,6 +189,8 @@ class PublishRun:
             run.has_lives = self.has_lives
             run.copies = self.copies
             run.origin = self.origin
+            run.sender = self.sender
+            run.is_recorded = self.is_recorded
             run.budget = self.budget
             run.copied = self.copied
             if run.budget is not None:

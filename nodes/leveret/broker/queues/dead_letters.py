@@ -84,7 +84,7 @@ class DeadLetter(PublishRun):
         dead = encode_record(route, header, record.body, is_dead_letter=is_told)
         self.records.append(dead)
         self.size_bytes = len(dead)
-        self.is_told = True
+        self.is_told = self.is_recorded = True
         self.cycles = 0
         """Queues that would have got it, where it would go round."""
         self.is_unroutable = False
@@ -144,6 +144,7 @@ class Leg(PublishRun):
         )
         self.records = letter.records
         self.size_bytes = letter.size_bytes
+        self.is_recorded = True
         self.waiting = 1
         self.letter = letter
         self.queue = queue

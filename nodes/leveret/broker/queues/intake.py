@@ -85,13 +85,16 @@ class Intake:
     def _submit_runs(self, runs: list[PublishRun]) -> None:
         features = self.features
         records: list[bytes] = []
-        is_numbered = False
+        is_numbered = is_recorded = False
         limit = features.limit if runs[0].is_transfer else features.publish_limit
         has_lives = features.looks_into_messages or limit is not None
         for run in runs:
             records += run.records
             is_numbered = is_numbered or run.numbering is not None
             has_lives = has_lives or run.has_lives
+            is_recorded = is_recorded or run.is_recorded
+        if is_recorded or self._uid not in self._context.recorder.quiet:
+            self._context.recorder.published(self._uid, runs)
         if features.stream is not None:
             command = machine.enqueue_stream(self._uid, records, origins_of(runs))
         elif has_lives:
@@ -124,8 +127,13 @@ class Intake:
         if reply == machine.OK:
             for run in runs:
                 run.answer()
-        else:
-            _answer(runs, reply)
+            return
+        match reply:
+            case ("full", int(taken)):
+                self._context.recorder.refused(self._uid, runs, taken)
+            case _ if reply in (UNREACHABLE, machine.INVALID):
+                self._context.recorder.refused(self._uid, runs, 0)
+        _answer(runs, reply)
 
     def submit_settled(self, lead: Lead | None) -> None:
         """Have the log end what consumers are done with; `lead` is the queue's, if it is here."""

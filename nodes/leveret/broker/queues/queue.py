@@ -267,8 +267,10 @@ class QueueActor(Actor[QueueMessage]):
                     "dropped": self._desk.cycles,
                 },
             )
-        if letter.is_unroutable and self._context.park(self._features.vhost, letter):
-            return
+        if letter.is_unroutable:
+            if self._context.park(self._features.vhost, letter):
+                return
+            self._context.recorder.unroutable(self._features.vhost, letter)
         if letter.sequence is None:
             return
         if not letter.refused:

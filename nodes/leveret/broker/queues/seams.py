@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.broker.publishing.run import PublishRun
+    from leveret.broker.tracing.recorder import Recorder
 
     from .dead_letters import DeadLetter, Reason
     from .features import QueueFeatures
@@ -110,6 +111,7 @@ class QueueContext(Protocol):
     node: int
     deaths: Counter[Reason]
     """Messages that died, for operators."""
+    recorder: Recorder
 
     def peers(self) -> Collection[int]:
         """Return the nodes whose links are there."""

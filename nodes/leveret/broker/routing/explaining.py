@@ -8,11 +8,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from leveret.catalog.model import Binding, Exchange
 
     from .router import Router, Routers
+
+    Decode = Callable[[bytes], Mapping[str, object]]
 
 
 class Way(NamedTuple):
@@ -61,3 +63,24 @@ def explain(
                     pending.append(following)
         ways += found
     return ways
+
+
+def reasons(ways: Iterable[Way], decode: Decode) -> dict[str, str]:
+    """Return for each queue how the message gets there, in words."""
+    found: dict[str, dict[str, str]] = {"queue": {}, "exchange": {}}
+    for way in ways:
+        before = found["exchange"].get(way.exchange.name)
+        words = _words(way, decode)
+        found[way.kind].setdefault(way.destination, f"{before}, then {words}" if before else words)
+    return found["queue"]
+
+
+def _words(way: Way, decode: Decode) -> str:
+    name, binding = way.exchange.name, way.binding
+    if binding is None:
+        return f'the alternate exchange of "{name}"' if name else "the queue's name"
+    rule = f' "{binding.routing_key}"'
+    if way.exchange.type in {"fanout", "headers"}:
+        arguments = decode(binding.arguments).items()
+        rule = "".join(f" {key}={value}" for key, value in arguments)
+    return f'the binding{rule} of the {way.exchange.type} exchange "{name}"'

@@ -17,6 +17,7 @@ import { forgetPublished } from "./publishing.js";
 import { Queue } from "./queue.js";
 import { Queues } from "./queues.js";
 import { Tasks } from "./tasks.js";
+import { Trace } from "./trace.js";
 import { User, Users } from "./users.js";
 import { visible } from "./values.js";
 import { VirtualHosts } from "./vhosts.js";
@@ -24,6 +25,7 @@ import { VirtualHosts } from "./vhosts.js";
 /** Each page by the first name in its address: `[title, the list, one of them]`. */
 const PAGES = {
   overview: ["Overview", Overview],
+  trace: ["Find by ID", Trace],
   queues: ["Queues", Queues, Queue],
   dead: ["Dead letters", DeadLetters],
   delayed: ["Delayed", Delayed],

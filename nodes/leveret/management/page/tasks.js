@@ -5,6 +5,7 @@ import { call, path } from "./api.js";
 import { useLive } from "./live.js";
 import { Action, Answer, at, Badge, Empty, Facts, Filter, Name, say, Table, tell } from "./parts.js";
 import { useVhosts } from "./queues.js";
+import { TraceLink } from "./trace.js";
 import { ago, count, duration, number } from "./texts.js";
 import { text as textOf } from "./values.js";
 
@@ -92,7 +93,7 @@ function Task({ of, place, queues }) {
     <summary><${Badge} kind=${KINDS[of.state] ?? ""}>${textOf(of.state).toLowerCase()}</${Badge}> <b><${Name} of=${of.name ?? of.id} /></b>${" "}
       <span class="quiet">${lately.map((one, place) => html`${place > 0 && ", "}<${Name} of=${one} />`)}</span> <code>${textOf(said)}</code></summary>
     <${Facts} of=${[
-      ["ID", of.id], ["Worker", of.worker], ["Last change", of.at_ms > 0 && ago(of.at_ms)], ["Due", of.eta],
+      ["ID", html`<${TraceLink} of=${of.id} />`], ["Worker", of.worker], ["Last change", of.at_ms > 0 && ago(of.at_ms)], ["Due", of.eta],
       ["Arguments", of.args], ["Keyword arguments", of.kwargs !== "{}" && of.kwargs], ["Retries", of.retries && number(of.retries)],
       ["Runtime", runtime(of.runtime)], ["Result", of.result], ["Error", of.exception],
     ]} />

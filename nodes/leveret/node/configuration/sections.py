@@ -565,6 +565,19 @@ class LimitsSection:
 
 
 @dataclass(frozen=True, kw_only=True)
+class TracingSection:
+    """What the node records about single messages."""
+
+    memory_bytes: int = SIZE(
+        16 * MIB,
+        "Memory for the events of tasks, dead letters and traced messages, including the copies"
+        " that the node keeps for another node. 0 turns the recording off.",
+        within=(0, 4 * GIB),
+        at_limit="The oldest events are dropped.",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
 class LoggingSection:
     """The node's log, on standard error."""
 
@@ -596,6 +609,7 @@ class NodeConfig:
     storage: StorageSection = StorageSection()
     consensus: ConsensusSection = ConsensusSection()
     limits: LimitsSection = LimitsSection()
+    tracing: TracingSection = TracingSection()
     logging: LoggingSection = LoggingSection()
     origins: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     """Where each value that is not a default comes from, by its full name (`amqp.listen`)."""
@@ -623,6 +637,7 @@ SECTIONS: dict[str, type] = {
     "storage": StorageSection,
     "consensus": ConsensusSection,
     "limits": LimitsSection,
+    "tracing": TracingSection,
     "logging": LoggingSection,
 }
 """Each section's class, in the order of the documentation."""

@@ -13,8 +13,9 @@ import trio
 
 from leveret.client import ClientError, Properties
 from leveret.tasks.endpoint.postbox import REPLIES
-from leveret.tasks.endpoint.replies import TOLD_AT
+from leveret.tasks.endpoint.replies import RAN_AS, RAN_FOR, RAN_ON, TOLD_AT, Meta, stated
 from leveret.tasks.endpoint.shortcut import STORED_WITHIN_S
+from leveret.tasks.running import Ended, told
 
 if TYPE_CHECKING:
     from leveret.client import Channel
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from .registry import Registry
 
 _ADDRESS: Final = re.compile(re.escape(REPLIES) + r"\.[\w.-]{1,200}")
+OUTCOMES: Final = f"{REPLIES}.trace"
+"""A direct reply to nobody: the broker only records it."""
 SIZE_MAX: Final = 64 * 1024
 """Octets of a result that is sent twice."""
 
@@ -97,6 +100,18 @@ class Answers:
             self._told.pop(request.id, None)
         elif self._record is not None:  # behind it, since the caller waits
             self._record.answers(request, result)
+
+    async def report(self, request: Request, ended: Ended) -> None:
+        """Let a Leveret broker trace that a task didn't succeed, although no result is stored."""
+        channel, connection = self._channel, self._link.connection
+        if channel is None or connection.guarantee != "exactly once" or connection.blocked:
+            return
+        is_error = isinstance(ended.value, BaseException)
+        error = {"exc_type": told(ended.value)["exc_type"]} if is_error else None
+        ran = {RAN_AS: request.task, RAN_ON: request.hostname, RAN_FOR: ended.runtime_s}
+        outcome = stated(Meta(request.id, ended.state, error), OUTCOMES, None, "json", ran=ran)
+        with suppress(ClientError), trio.move_on_after(STORED_WITHIN_S):
+            await channel.publish(outcome.body, OUTCOMES, properties=outcome.properties)
 
     def has_told(self, request: Request) -> bool:
         """Whether a thread has told the result of a task, so that it has ended by that."""

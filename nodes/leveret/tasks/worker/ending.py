@@ -193,6 +193,8 @@ class Endings:
             if len(batch.messages) == own:
                 batch.messages.clear()  # nothing else comes of it
             add_last(*said)
+        if not result.messages and ended.state in states.EXCEPTION_STATES:
+            await self._answers.report(request, ended)
         await self._leave(request, batch)
         if request.answer_to is not None and result.messages and ended.state != states.RETRY:
             is_told = answered is not None

@@ -183,6 +183,7 @@ class _Moving:
         self._action = action
         self._marks = {sequence: lead.dispatcher.is_redelivered(sequence) for sequence in chosen}
         self._delayed: set[int] = set()
+        self._departure = lead.departure(chosen, to=destination.uid)
 
     def begin(self) -> None:
         lead, destination = self._lead, self._destination
@@ -243,6 +244,8 @@ class _Moving:
             self._end(count)
 
     def _end(self, count: int) -> None:
+        stayed = set(filter(self._lead.state.lives, self._chosen))
+        self._departure.report("moved", self._destination.features.name, without=stayed)
         is_full = self._bring_back() > 0
         self._action.reply(Moved(count, is_full=is_full))
 

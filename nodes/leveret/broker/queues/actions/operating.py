@@ -130,6 +130,7 @@ def _end(lead: Lead, chosen: Sequence[int], action: LeadAction[int]) -> None:
         action.fail(Busy())
         return
     withdraw(lead, chosen)
+    departure = lead.departure(chosen)
 
     def held(number: int, _: int) -> None:
         lead.submit(machine.cancel(lead.uid, number, to_ranges(chosen)), ended)
@@ -139,6 +140,7 @@ def _end(lead: Lead, chosen: Sequence[int], action: LeadAction[int]) -> None:
         lead.is_acting = False
         match reply:
             case ("done", int(count)):
+                departure.report("deleted")
                 action.reply(count)
             case _:
                 action.fail(QueueGone() if reply == machine.GONE else NotLeading())

@@ -178,11 +178,16 @@ class Burying:
                     buried_by=self,
                     stored_in=self._stored_in.pop(sequence, frozenset()),
                 )
+                if sequence not in self._tried:
+                    context.recorder.left(
+                        letter.source, "dead_lettered", letter.records, reason, name
+                    )
                 if (exchange is not None and tell(exchange, letter)) or (
                     exchange is None and context.park(features.vhost, letter)
                 ):
                     self._under_way += 1
                     continue
+                context.recorder.unroutable(features.vhost, letter)
             self._tried.discard(sequence)
             lost.append(sequence)
         if lost:

@@ -29,6 +29,7 @@ from .burying import Burying
 from .chores import PART_MAX, AlarmClock, Chores, Returns
 from .consumer import Consumer, ConsumerKey, Delivery
 from .consumer_timeouts import ConsumerTimeouts
+from .departures import Departure
 from .dispatch import Dispatcher
 from .limits import Measuring, Sparing
 from .outlet import Outlet, read_records
@@ -246,9 +247,17 @@ class Lead:
         if not sequences:
             return
         if self._features.dead_letter_exchange is None:
+            if self.uid not in self._context.recorder.quiet:
+                self.departure(sequences).report("dropped", reason)
             self._drop(sequences)
         else:
             self._burying.bury(sequences, reason)
+
+    def departure(self, sequences: Iterable[int], *, to: int | None = None) -> Departure:
+        """Prepare to trace that messages leave this queue, perhaps `to` another one."""
+        if to is not None:
+            self._context.recorder.follow(self.uid, to)
+        return Departure(self._state, self._log, self._context.recorder, sequences)
 
     def _drop(self, sequences: Sequence[int], *, is_urgent: bool = True) -> None:
         command = machine.settle(self.uid, to_ranges(sequences))
@@ -605,6 +614,7 @@ class Lead:
             if ready:
                 self.dispatcher.withdraw(ready)
                 counts.append(len(ready))
+                self.departure(ready).report("purged")
                 self._drop(ready)
 
         def ended() -> None:

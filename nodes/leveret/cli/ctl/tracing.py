@@ -1,0 +1,57 @@
+"""`leveret ctl`: finding out where a message went."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+import click
+
+from leveret.cli.ctl.target import Target, asks
+from leveret.node.doors.cli import help_of
+from leveret.node.operations.tracing.timeline import Timeline, trace
+from leveret.node.visible import visible
+
+SUBJECT: Final = "Messages"
+
+
+def _print(target: Target, reply: object, lines: Iterable[str]) -> None:
+    """Print a reply as JSON, or as these lines."""
+    if target.as_json:
+        target.say(reply, "")
+    else:
+        for line in lines:
+            click.echo(visible(line))
+
+
+@click.command("trace", help=help_of(trace.help))
+@click.option("-p", "--vhost", metavar="VHOST", help="Look only in this virtual host.")
+@click.argument("value")
+@asks
+def _trace(*, target: Target, value: str, vhost: str | None) -> None:
+    timeline = target.do(trace, value=value, vhost=vhost)
+    _print(target, timeline, _timeline(timeline, value))
+    target.warn_of(timeline.silent, "the timeline uses the copies that other nodes have")
+
+
+def _timeline(timeline: Timeline, value: str) -> Iterator[str]:
+    if timeline.is_cut:
+        yield "Older steps may be missing, because the search was cut short."
+    for step in timeline.steps:
+        child = f"  [{step.id}] " if step.is_child else ""
+        by = ", ".join(filter(None, (step.user, step.client, step.node)))
+        yield f"{_time(step.at_ms)}  {child}{step.text} ({by})"
+    if timeline.steps:
+        yield timeline.summary
+        return
+    yield f'Nothing is recorded about "{value}". Tasks and dead letters are always recorded.'
+    if timeline.forgotten_ms:
+        yield f"Events before {_time(timeline.forgotten_ms)} were dropped to make room."
+    yield "To trace other messages: leveret ctl set_operator_policy trace QUEUE '{\"trace\": 100}'"
+
+
+def _time(at_ms: int) -> str:
+    return (
+        datetime.fromtimestamp(at_ms / 1000, UTC).astimezone().isoformat(" ", "milliseconds")[:23]
+    )

@@ -1,0 +1,214 @@
+"""The life of one message, from the events that all nodes have recorded."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+import trio
+
+from leveret.broker.access import ResourceRefused
+from leveret.broker.tracing.archive import PageKey, groups_in
+from leveret.broker.tracing.marks import read_mark
+from leveret.node.operations.cluster_wide import ask_each
+from leveret.node.operations.controls import Asker, ControlError
+from leveret.node.operations.operation import operation
+from leveret.node.operations.parts import NodeParts
+from leveret.node.operations.rights import InVirtualHosts, has_tag
+
+from .steps import Step, in_order, is_about, parent_of, step_of, summary
+
+STEPS_MAX: Final = 500
+"""If there are more steps, a timeline has the newest ones."""
+TASKS_MAX: Final = 50
+"""Tasks that are looked up by their ids, after another value has led to them."""
+ID_MAX: Final = 255
+SCAN_S: Final = 3.0
+"""How long a node looks through its events."""
+TURN_S: Final = 0.002
+"""How long it does so before other tasks get a turn."""
+
+_UUID: Final = re.compile(r"[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}")
+_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+
+
+class Timeline(msgspec.Struct, frozen=True, kw_only=True):
+    """What happened to the messages with an id, the oldest step first."""
+
+    summary: str = ""
+    """How it ended, or where the message is now; empty if there are no steps."""
+    steps: list[Step]
+    is_cut: bool = False
+    """There may be older steps, but the timeline is too long or the search took too long."""
+    forgotten_ms: int = 0
+    """Events up to this time may have been dropped to make room; 0 if none were."""
+    silent: list[str] = []
+    """Nodes that didn't answer. Other nodes have copies of their events."""
+
+
+class _ReadableSteps(InVirtualHosts):
+    """Users see the steps in queues that they may read, and other clients only as monitors."""
+
+    def seen(self, parts: NodeParts, asker: Asker, answer: object) -> object:
+        assert isinstance(answer, Timeline)
+        ids = {(step.vhost, step.id) for step in answer.steps if _may_see(parts, asker, step)}
+        steps = [
+            step
+            for step in answer.steps
+            # A state that is in no queue belongs to those who see its task.
+            if (step.state and not step.queue and (step.vhost, step.id) in ids)
+            or _may_see(parts, asker, step)
+        ]
+        if not has_tag(asker, "monitoring"):
+            steps = [
+                step if step.user in {asker.user, ""} else _replace(step, user="", client="")
+                for step in steps
+            ]
+        return _replace(answer, steps=steps, summary=summary(steps))
+
+
+_replace: Final = msgspec.structs.replace
+
+
+def _may_see(parts: NodeParts, asker: Asker, step: Step) -> bool:
+    try:
+        if step.queue:
+            parts.access.check(asker.user, step.vhost, "queue", step.queue, "read")
+        else:
+            name = step.exchange or "amq.default"
+            parts.access.check(asker.user, step.vhost, "exchange", name, "write")
+    except ResourceRefused:
+        return False
+    return True
+
+
+@operation(right=_ReadableSteps(), http="GET /api/trace/{value}")
+async def trace(parts: NodeParts, value: str, vhost: str | None = None) -> Timeline:
+    """Show what happened to a task or a message.
+
+    VALUE is a task id, a workflow's id, a message id, a correlation id, or the value of a header.
+    Tasks and dead letters are always recorded. Other messages are recorded if a policy with the
+    key `trace` applies to their queue.
+
+    Examples:
+      leveret ctl trace 0193f6a2-7c1e-7b55-9d3a-5f0c2e8a41b7
+      leveret ctl trace -p shop order-1017 --json
+    """
+    if not parts.directory.recorder.is_on:
+        raise ControlError(
+            "refused",
+            "this node records nothing, because `tracing.memory_bytes` is 0",
+            remedy="remove this setting, and restart the node",
+        )
+    values = _spellings(value)
+    found, silent = await _collect(parts, values, vhost, since_ms=0, finds_children=True)
+    steps = [step for one in found for step in one.steps]
+    # Deliveries and results of a task are recorded by its id, and by no other value.
+    tasks = {step.id: step.is_child for step in steps if step.task and step.id not in values}
+    if tasks:
+        ids, since_ms = list(tasks)[:TASKS_MAX], min(step.at_ms for step in steps) - 60_000
+        more, _ = await _collect(parts, ids, vhost, since_ms=since_ms, finds_children=False)
+        found += more
+        for step in (step for one in more for step in one.steps):
+            if not tasks.get(step.id):
+                steps.append(step)
+            elif step.state in {"SUCCESS", "FAILURE", "REVOKED"} or step.kind == "dead_lettered":
+                steps.append(_replace(step, is_child=True))
+    steps = in_order(steps)
+    return Timeline(
+        summary=summary(steps),
+        steps=steps[-STEPS_MAX:],
+        is_cut=len(steps) > STEPS_MAX or len(tasks) > TASKS_MAX or any(one.is_cut for one in found),
+        forgotten_ms=max((one.forgotten_ms for one in found), default=0),
+        silent=silent,
+    )
+
+
+def _spellings(value: str) -> list[str]:
+    """Return what somebody may mean who pasted an id, perhaps with spaces or quotes."""
+    bare = value.strip("\ufeff \t\r\n\xa0").strip("\"'`<>[]")
+    if not bare or len(value) > ID_MAX:
+        raise ControlError(
+            "refused", f"give an id or the value of a header, with 1 to {ID_MAX} characters"
+        )
+    return sorted({value, bare, bare.lower() if _UUID.fullmatch(bare) else bare})
+
+
+async def _collect(
+    parts: NodeParts, values: list[str], vhost: str | None, since_ms: int, *, finds_children: bool
+) -> tuple[list[Timeline], list[str]]:
+    found, silent = await ask_each(
+        parts,
+        trace_here,
+        within_s=SCAN_S + 1,
+        values=values,
+        vhost=vhost,
+        since_ms=since_ms,
+        finds_children=finds_children,
+    )
+    return list(found.values()), silent
+
+
+@operation(name="node trace")
+async def trace_here(
+    parts: NodeParts, values: list[str], vhost: str | None, since_ms: int, *, finds_children: bool
+) -> Timeline:
+    """Return the steps for which this node has events, its own or copies."""
+    recorder = parts.directory.recorder
+    recorder.flush()
+    needles = _needles(values)
+    steps: list[Step] = []
+    began_s = turn_s = trio.current_time()
+    pages = sorted(recorder.archive.pages.items(), key=lambda item: -item[1].last_ms)
+    for key, page in pages:
+        if page.last_ms < since_ms:
+            break
+        if len(steps) > STEPS_MAX or trio.current_time() > began_s + SCAN_S:
+            return Timeline(steps=steps, is_cut=True)
+        try:
+            octets = bytes(page.octets())
+        except zlib.error:
+            continue  # another node's copy, in a form that this version doesn't know
+        there = [needle for needle in needles if needle in octets]
+        if there:
+            found = _steps(parts, key, octets, there, values, finds_children=finds_children)
+            steps += (step for step in found if vhost in {None, step.vhost})
+        if trio.current_time() > turn_s + TURN_S:
+            await trio.lowlevel.checkpoint()
+            turn_s = trio.current_time()
+    return Timeline(steps=steps, forgotten_ms=recorder.archive.forgotten_ms)
+
+
+def _needles(values: Sequence[str]) -> list[bytes]:
+    """Return bytes of which a mark must contain some if it has one of the values."""
+    numbers = [int(value) for value in values if _NUMBER.fullmatch(value)]
+    return [
+        *(value.encode("utf-8", "replace") for value in values),
+        *(number.to_bytes((number.bit_length() + 7) // 8 or 1) for number in numbers),
+    ]
+
+
+def _steps(
+    parts: NodeParts,
+    key: PageKey,
+    octets: bytes,
+    needles: Sequence[bytes],
+    values: Sequence[str],
+    *,
+    finds_children: bool,
+) -> Iterator[Step]:
+    node = parts.catalog.model.node(key.node)
+    name = f"node {key.node}" if node is None else node.name
+    for group in groups_in(octets):
+        for position, mark in enumerate(group.marks):
+            if not any(map(mark.__contains__, needles)):
+                continue
+            marked = read_mark(mark)
+            is_own = is_about(marked, values)
+            if is_own or (finds_children and parent_of(marked) in values):
+                step = step_of(group, marked, name, is_child=not is_own)
+                if step is not None:
+                    yield _replace(step, serial=(key.node, key.began_ms, group.serial, position))

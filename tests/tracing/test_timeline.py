@@ -1,0 +1,340 @@
+"""The life of one message, as the HTTP API shows it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from urllib.parse import quote
+
+import pytest
+import trio
+
+from leveret.broker.tracing.copies import Copies
+from leveret.client import Channel, Properties, PublishRefused, connect
+from leveret.tasks import App
+from leveret.testing.tasks import worker
+from tests.support.http_api import Api, Managed, managed
+
+SECRET = "card-4111"
+
+
+def shop(backend: str | None = "rpc://") -> App:
+    app = App("shop", backend=backend, set_as_current=False)
+
+    @app.task(name="charge", bind=True, shared=False)
+    async def charge(self, card):
+        if not self.request.retries:
+            raise self.retry(countdown=3)
+        await notify.send(card)
+        raise KeyError(card)
+
+    @app.task(name="notify", shared=False)
+    async def notify(card):
+        return card
+
+    @app.workflow(name="order")
+    async def order(flow, card):
+        return await flow.call(notify, card)
+
+    return app
+
+
+async def timeline(api: Api, value: str) -> dict:
+    await trio.sleep(1)
+    return await api.get(f"/api/trace/{quote(value, safe='')}")
+
+
+async def story(api: Api, value: str) -> list[str]:
+    return [step["state"] or step["kind"] for step in (await timeline(api, value))["steps"]]
+
+
+async def texts(api: Api, value: str) -> list[str]:
+    return [step["text"] for step in (await timeline(api, value))["steps"]]
+
+
+async def set_trace(api: Api, pattern: str, percent: object) -> int:
+    policy = {"pattern": pattern, "definition": {"trace": percent}}
+    return (await api.call("PUT", "/api/policies/%2F/trace", policy)).status
+
+
+def task(id_: str, **headers: object) -> Properties:
+    return Properties(headers={"lang": "py", "task": "t", "id": id_, **headers})
+
+
+@asynccontextmanager
+async def opened(nodes: int = 1, **settings: object) -> AsyncIterator[tuple[Managed, Channel]]:
+    async with (
+        managed(nodes, **settings) as here,
+        connect(here.cluster.urls[0]) as connection,
+        connection.channel() as channel,
+    ):
+        await channel.declare_queue("q", durable=True)
+        yield here, channel
+
+
+async def run_charge(here: Managed, backend: str | None = "rpc://") -> str:
+    app = shop(backend)
+    async with worker(app, here.cluster.urls[0]):
+        result = await app.tasks["charge"].send(SECRET)
+        await trio.sleep(10)
+    return result.id
+
+
+@pytest.mark.parametrize("dead", [1, 2, 3])
+async def test_a_task_id_finds_the_whole_timeline_after_any_node_died(autojump_clock, dead) -> None:
+    async with managed(3) as here:
+        id_ = await run_charge(here)
+        before = await timeline(here.api, id_)
+        await here.cluster.kill(dead)
+        after = [await timeline(here.nodes[node], id_) for node in here.cluster.running]
+
+    own = [step for step in before["steps"] if not step["is_child"]]
+    assert [step["state"] or step["kind"] for step in own] == [
+        *("published", "delivered", "published", "RETRY", "acknowledged"),
+        *("delivered", "FAILURE", "acknowledged"),
+    ]
+    assert own[2]["text"] == 'Published to "celery" for retry 1; delayed for 3 s'
+    assert own[0]["user"] == "guest"
+    children = [step["text"][:25] for step in before["steps"] if step["is_child"]]
+    assert children == ["Called the task notify", "The task notify succeeded"]
+    assert before["summary"].startswith("The task charge failed with KeyError on ")
+    assert after == [before | {"silent": [f"node-{dead}"]}] * 2
+
+
+async def test_a_failure_is_recorded_although_the_app_keeps_no_results(autojump_clock) -> None:
+    async with managed() as here:
+        id_ = await run_charge(here, backend=None)
+        found = await timeline(here.api, id_)
+
+    assert [step["state"] for step in found["steps"] if step["state"]] == ["RETRY", "FAILURE"]
+    assert found["summary"].startswith("The task charge failed with KeyError on ")
+
+
+async def test_timelines_survive_when_nodes_are_killed_and_restarted_in_turn(autojump_clock):
+    async with managed(3) as here:
+        id_ = await run_charge(here)
+        before = await timeline(here.api, id_)
+        for node in (1, 2, 3, 2, 1):
+            await here.cluster.restart(node)
+            await trio.sleep(2)
+        await here.cluster.kill(1)
+        assert (await timeline(here.nodes[3], id_))["steps"] == before["steps"]
+
+
+async def test_arguments_results_and_error_messages_are_not_recorded(autojump_clock, monkeypatch):
+    written = []
+    write = Copies.write
+
+    def spy(self, groups, *args, **options) -> None:
+        written.append(groups)
+        write(self, groups, *args, **options)
+
+    monkeypatch.setattr(Copies, "write", spy)
+    async with managed() as here:
+        await set_trace(here.api, ".*", 100)
+        id_ = await run_charge(here)
+
+    assert id_.encode() in b"".join(written)
+    assert SECRET.encode() not in b"".join(written)
+
+
+async def test_a_workflow_shows_its_steps_and_a_step_its_workflow(autojump_clock) -> None:
+    app = shop()
+    async with managed() as here, worker(app, here.cluster.url):
+        run = await app.workflows["order"].send(SECRET)
+        await trio.sleep(5)
+        steps = (await timeline(here.api, run.id))["steps"]
+        [called] = [step for step in steps if step["kind"] == "called"]
+        of_step = await timeline(here.api, called["id"])
+
+    assert steps[0]["text"] == "The workflow was started"
+    assert called["text"] == "Called the task notify"
+    assert ("SUCCESS", False) in {(step["state"], step["is_child"]) for step in steps}
+    assert of_step["steps"][0]["parent_id"] == run.id
+
+
+async def test_a_policy_traces_other_messages_while_it_is_set(autojump_clock) -> None:
+    async def send(id_: str) -> None:
+        properties = Properties(message_id=id_, correlation_id=f"c{id_}", headers={"order": 70_017})
+        await channel.publish(b"x", "order.paid", exchange="amq.topic", properties=properties)
+        await (await channel.get("q")).nack(requeue=True)
+        await (await channel.get("q")).ack()
+        await trio.sleep(1)
+
+    async with opened() as (here, channel):
+        await channel.bind_queue("q", "amq.topic", "order.*")
+        await send("before")
+        assert [await set_trace(here.api, "^q$", one) for one in ("all", 101, 100)] == [
+            400,
+            400,
+            201,
+        ]
+        await send("during")
+        await here.api.call("DELETE", "/api/policies/%2F/trace")
+        await send("after")
+        found = [
+            await texts(here.api, one) for one in ("during", "cduring", "70017", ' "during"\n')
+        ]
+        others = [await texts(here.api, one) for one in ("before", "after", "durin")]
+
+    published = (
+        'Published to "q" with the key "order.paid", '
+        'through the binding "order.*" of the topic exchange "amq.topic"'
+    )
+    rest = 'Requeued in "q" by its consumer', 'Delivered again from "q"'
+    ended = 'Acknowledged, and removed from "q"'
+    assert found == [[published, 'Delivered from "q"', *rest, ended]] * 4
+    assert others == [[], [], []]
+
+
+async def test_a_sample_has_whole_timelines_of_some_messages(autojump_clock) -> None:
+    async with opened() as (here, channel):
+        await channel.declare_queue("counted", durable=True, arguments={"x-queue-type": "quorum"})
+        await set_trace(here.api, "counted", 20)
+        for number in range(100):
+            await channel.publish(b"", "counted", properties=Properties(message_id=f"m{number}"))
+            await (await channel.get("counted")).ack()
+        stories = [tuple(await story(here.api, f"m{number}")) for number in range(100)]
+
+    assert set(stories) == {(), ("published", "delivered", "acknowledged")}
+    assert 70 <= stories.count(()) <= 90
+
+
+async def test_a_dead_letter_is_recorded_without_a_policy(autojump_clock) -> None:
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"}
+    async with opened() as (here, channel):
+        await channel.declare_queue("work", durable=True, arguments=arguments)
+        await channel.publish(b"x", "work", properties=Properties(message_id="m"))
+        await (await channel.get("work")).reject(requeue=False)
+        dead = await timeline(here.api, "m")
+        await here.api.call("POST", "/api/queues/%2F/q/move", {"destination": "work", "count": 1})
+        await (await channel.get("work")).ack()
+        found = await texts(here.api, "m")
+
+    assert dead["summary"] == 'It is a dead letter in "q".'
+    assert found == [
+        'Dead-lettered from "work" to the default exchange, because a consumer rejected it',
+        'Arrived in "q" as a dead letter',
+        'Moved from "q" to "work" by an operator',
+        'Delivered from "work"',
+        'Acknowledged, and removed from "work"',
+    ]
+
+
+async def test_each_way_to_lose_a_task_has_its_step(autojump_clock) -> None:
+    queues = {
+        "short": {"x-message-ttl": 10},
+        "small": {"x-max-length": 0},
+        "full": {"x-max-length": 0, "x-overflow": "reject-publish"},
+        "astray": {"x-message-ttl": 10, "x-dead-letter-exchange": "amq.direct"},
+    }
+    async with opened(3) as (here, channel):
+        for name, arguments in queues.items():
+            await channel.declare_queue(name, durable=True, arguments=arguments)
+        for name in ("short", "small", "astray", "q"):
+            await channel.publish(b"", name, properties=task(name))
+        with pytest.raises(PublishRefused):
+            await channel.publish(b"", "full", properties=task("full"))
+        await channel.publish(b"", "typo", properties=task("typo"), mandatory=False)
+        await channel.purge_queue("q")
+        await channel.publish(b"", "q", properties=task("deleted"))
+        await here.api.call("POST", "/api/queues/%2F/q/discard", {"sequences": [2]})
+        await channel.publish(b"", "q", properties=task("held"))
+        async with connect(here.cluster.urls[1]) as other, other.channel() as second:
+            await second.get("q")
+            held = await timeline(here.api, "held")
+        ids = (*queues, "typo", "q", "deleted", "held")
+        found = {id_: (await timeline(here.nodes[3], id_))["summary"] for id_ in ids}
+        returned = await story(here.api, "held")
+
+    assert held["summary"] == 'A consumer got it from "q", and has not acknowledged it yet.'
+    assert returned == ["published", "delivered", "returned"]
+    assert found == {
+        "short": 'Dropped from "short", because it expired.',
+        "small": 'Dropped from "small", because the queue was full.',
+        "full": 'Refused by "full", because the queue was full or its node was down.',
+        "astray": 'Reached no queue, because the exchange "amq.direct" had no route for the key '
+        '"astray".',
+        "typo": 'Reached no queue, because there was no queue "typo".',
+        "q": 'Deleted, because "q" was purged.',
+        "deleted": 'Deleted from "q" by an operator.',
+        "held": 'It is waiting in "q".',
+    }
+
+
+async def test_a_processor_is_a_step(autojump_clock) -> None:
+    definition = {"type": "split", "src-queue": "q", "dest-queue": "parts"}
+    async with opened() as (here, channel):
+        await channel.declare_queue("parts", durable=True)
+        await set_trace(here.api, "^q$", 100)
+        await here.api.call("PUT", "/api/parameters/processor/%2F/p", {"value": definition})
+        await channel.publish(b"[1, 2]", "q", properties=Properties(message_id="m"))
+        await trio.sleep(5)
+        last = (await timeline(here.api, "m"))["steps"][-1]
+
+    assert last["text"] == 'Processed into 2 new messages for the queue "parts"'
+    assert last["client"] == 'processor "p"'
+
+
+async def test_a_header_finds_a_task_whose_other_headers_are_huge(autojump_clock) -> None:
+    id_ = "0193f6a2-7c1e-7b55-9d3a-5f0c2e8a41b7"
+    async with opened() as (here, channel):
+        await channel.publish(b"", "q", properties=task(id_, blob="x" * 50_000, customer="ada"))
+        await (await channel.get("q")).ack()
+        found = [await story(here.api, one) for one in ("ada", id_.upper())]
+        statuses = [
+            (await here.api.call("GET", f"/api/trace/{x}")).status for x in ("%20", "x" * 256)
+        ]
+
+    assert found == [["published", "delivered", "acknowledged"]] * 2
+    assert statuses == [400, 400]
+
+
+async def test_traced_traffic_does_not_displace_tasks_but_newer_tasks_do(autojump_clock) -> None:
+    async def flood(queue: str, make) -> None:
+        async with channel.publisher(queue, window=500) as publisher:
+            for number in range(4_000):
+                await publisher.send(b"", properties=make(f"{hash((number, 7)) * 31**20:x}"))
+
+    async with opened(**{"tracing.memory_bytes": 200_000}) as (here, channel):
+        await channel.declare_queue("busy", durable=True)
+        await set_trace(here.api, "busy", 100)
+        await channel.publish(b"", "q", properties=task("old"))
+        await flood("busy", lambda id_: Properties(message_id=id_, correlation_id=id_[::-1]))
+        kept = await timeline(here.api, "old")
+        await flood("q", lambda id_: task(id_, more=id_[::-1]))
+        lost = await timeline(here.api, "old")
+
+    assert (len(kept["steps"]), kept["forgotten_ms"]) == (1, 0)
+    assert lost["steps"] == []
+    assert lost["forgotten_ms"] >= kept["steps"][0]["at_ms"]
+
+
+async def test_users_see_only_steps_in_queues_that_they_may_read(autojump_clock) -> None:
+    async with opened() as (here, channel):
+        await channel.declare_queue("own", durable=True)
+        for name in ("own", "q", "nowhere"):
+            await channel.publish(b"", name, properties=task("t1"), mandatory=False)
+        for user, tags in (("ada", "management"), ("app", ""), ("far", "administrator")):
+            await here.api.call("PUT", f"/api/users/{user}", {"password": user, "tags": tags})
+        own = dict.fromkeys(("configure", "write", "read"), "^own$")
+        await here.api.call("PUT", "/api/permissions/%2F/ada", own)
+        seen = await timeline(here.api.as_user("ada"), "t1")
+        assert await story(here.api.as_user("far"), "t1") == []
+        assert (await here.api.as_user("app").call("GET", "/api/trace/t1")).status == 401
+        assert len(await story(here.api, "t1")) == 3
+
+    assert [(step["queue"], step["user"], step["client"]) for step in seen["steps"]] == [
+        ("own", "", "")
+    ]
+    assert "nowhere" not in json.dumps(seen)
+
+
+async def test_a_node_without_memory_for_traces_says_so(autojump_clock) -> None:
+    async with opened(**{"tracing.memory_bytes": 0}) as (here, channel):
+        await channel.publish(b"", "q", properties=task("t1"))
+        answer = await here.api.call("GET", "/api/trace/t1")
+
+    assert answer.status == 400
+    assert "tracing.memory_bytes" in answer.json["reason"]
