@@ -92,11 +92,17 @@ async def show_route(
     exchange: str,
     routing_key: str = "",
     headers: dict[str, Any] = EMPTY,
+    queue: str = "",
 ) -> Route:
-    """Show which queues a message would reach, and why."""
+    """Show which queues a message would reach, and why, or why it wouldn't reach `queue`."""
     name = (await _find_exchange(call, vhost, exchange)).name
     return await call.ask(
-        explain_route, vhost=vhost, exchange=name, routing_key=routing_key, headers=headers
+        explain_route,
+        vhost=vhost,
+        exchange=name,
+        routing_key=routing_key,
+        headers=headers,
+        queue=queue,
     )
 
 

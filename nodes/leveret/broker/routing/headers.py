@@ -82,7 +82,7 @@ class HeadersMatcher:
     def add(self, binding: Binding) -> None:
         if binding in self._bound:
             return
-        needs_all, names = self._wanted(binding)
+        needs_all, names = _wanted(self._decode(binding.arguments))
         items = [self._items.setdefault(name, _Item()) for name in names]
         place = None
         if not needs_all:
@@ -104,7 +104,7 @@ class HeadersMatcher:
         if place is not None:
             del place.all[binding]
         self._always.pop(binding, None)
-        for name in self._wanted(binding)[1]:
+        for name in _wanted(self._decode(binding.arguments))[1]:
             item = self._items[name]
             item.any.pop(binding, None)
             item.uses -= 1
@@ -127,16 +127,25 @@ class HeadersMatcher:
                     found[binding] = None
         return found
 
-    def _wanted(self, binding: Binding) -> tuple[bool, list[tuple[str, object]]]:
-        """Return whether a binding needs all that it asks for, and that."""
-        arguments = self._decode(binding.arguments)
-        kind = arguments.get("x-match", "all")
-        with_x = kind in ("all-with-x", "any-with-x")
-        return kind not in ("any", "any-with-x"), [
-            (name, _normal(value))
-            for name, value in arguments.items()
-            if name != "x-match" and (with_x or not name.startswith("x-"))
-        ]
+
+def unmet(arguments: Mapping[str, object], headers: Mapping[str, object]) -> list[str]:
+    """Return the headers that a binding asks for, and that are missing or have another value."""
+    return [
+        name
+        for name, normal in _wanted(arguments)[1]
+        if name not in headers or normal not in (None, _normal(headers[name]))
+    ]
+
+
+def _wanted(arguments: Mapping[str, object]) -> tuple[bool, list[tuple[str, object]]]:
+    """Return whether a binding needs all that it asks for, and that."""
+    kind = arguments.get("x-match", "all")
+    with_x = kind in ("all-with-x", "any-with-x")
+    return kind not in ("any", "any-with-x"), [
+        (name, _normal(value))
+        for name, value in arguments.items()
+        if name != "x-match" and (with_x or not name.startswith("x-"))
+    ]
 
 
 def _normal(value: object) -> object:

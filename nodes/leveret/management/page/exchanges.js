@@ -108,19 +108,22 @@ function Delete({ of, place, bindings }) {
 
 function RouteTester({ of, place }) {
   const [route, setRoute] = useState(null);
-  const run = async ({ routing_key, headers }) => {
+  const run = async ({ routing_key, headers, queue }) => {
     setRoute(null);
-    setRoute(await call("POST", `${place}/route`, { routing_key, headers: table(headers ?? "", "Headers") }));
+    setRoute(await call("POST", `${place}/route`, { routing_key, queue: queue.trim(), headers: table(headers ?? "", "Headers") }));
   };
   const fields = [
     { name: "routing_key", label: "Routing key" },
     { name: "headers", label: "Headers", hint: 'Optional JSON, for example {"tenant": "north"}' },
+    { name: "queue", label: "Expected queue", hint: "Optional. If the message would not reach this queue, you see which binding is to blame." },
   ];
   return html`<section><h2>Where would a message go?</h2>
     <${Form} fields=${fields} submit="Test" run=${run}><p class="quiet">This only tests the bindings, and publishes nothing.</p></${Form}>
     ${route && html`<div role="status" class="route">
-      <p><strong>${route.queues.length ? html`To ${route.queues.length === 1 ? "queue" : "queues"} ${route.queues.map((name, place) => html`${place > 0 && ", "}<${Name} of=${name} />`)}` : "To no queue. No binding matches, so the message would be dropped."}</strong></p>
+      <p><strong>${route.verdict}</strong></p>
       <ol>${route.ways.map((way, number) => html`<li key=${number}><${Name} of=${shownName(way.source)} /> → ${way.destination_type} <b><${Name} of=${way.destination} /></b>, <${Why} of=${way} /></li>`)}</ol>
+      ${route.misses.length > 0 && html`<h3>Closest bindings that do not match</h3>
+        <ul>${route.misses.map((miss, number) => html`<li key=${number}><${Name} of=${miss.source} /> → ${miss.destination_type} <b><${Name} of=${miss.destination} /></b>: ${miss.reason}</li>`)}</ul>`}
     </div>`}
   </section>`;
 }

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import asdict
 
+from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.routing.explaining import Way, explain
+from leveret.broker.routing.explaining import Way, explain, reasons
+from leveret.broker.routing.misses import Message, misses
 from leveret.broker.routing.router import Routers
 from leveret.node.definitions.plain_tables import plain_arguments
 
@@ -15,6 +19,7 @@ from .changes import fresh_with
 from .controls import ControlError
 from .operation import operation
 from .parts import NodeParts
+from .queues.leaders import no_queue
 from .rights import IN_VHOSTS
 
 
@@ -31,11 +36,21 @@ class WaySeen(msgspec.Struct, frozen=True, kw_only=True):
     arguments: dict[str, Any]
 
 
+class MissSeen(WaySeen, frozen=True, kw_only=True):
+    """A binding that the message doesn't follow, and why not."""
+
+    reason: str
+
+
 class Route(msgspec.Struct, frozen=True, kw_only=True):
     """The queues that get the message, each once, and all the ways that lead there."""
 
     queues: list[str]
     ways: list[WaySeen]
+    misses: list[MissSeen] = []
+    """The bindings that come closest to matching."""
+    verdict: str = ""
+    """The answer in a sentence."""
 
 
 @operation(right=IN_VHOSTS)
@@ -45,12 +60,24 @@ async def explain_route(
     exchange: str,
     routing_key: str = "",
     headers: dict[str, Any] | None = None,
+    queue: str = "",
 ) -> Route:
-    """Say where a message would go, and why, without publishing it."""
+    """Show where a message would go, and why, without publishing it.
+
+    The command also shows the bindings that almost match. If you expect the message in a certain
+    queue, name it with --queue. The default exchange is called "" or amq.default.
+
+    Examples:
+      leveret ctl explain_route shop order.paid
+      leveret ctl explain_route shop order.paid --queue invoices
+      leveret ctl explain_route by-region --headers '{"region": "north"}'
+    """
+    if len(routing_key.encode(errors="replace")) > SHORTSTR_MAX:
+        raise ControlError("refused", f"a routing key can have at most {SHORTSTR_MAX} bytes")
     model = await fresh_with(parts, vhost=vhost)
     alternate = parts.directory.policies.alternate
     routers = Routers(model, decode=decode_arguments, alternate=alternate)
-    start = routers.router(vhost, exchange)
+    start = routers.router(vhost, "" if exchange == "amq.default" else exchange)
     if start is None:
         raise ControlError(
             "not_found",
@@ -64,7 +91,36 @@ async def explain_route(
         if way.kind == "exchange" or model.queue(vhost, way.destination) is not None
     ]
     queues = {way.destination for way in ways if way.kind == "queue"}
-    return Route(queues=sorted(queues), ways=[_seen(way) for way in ways])
+    if queue and model.queue(vhost, queue) is None:
+        raise no_queue(vhost, queue)
+    missed = []
+    if queue not in queues:
+        message = Message(routing_key, headers or {})
+        missed = misses(model, start.exchange, ways, message, queue, decode_arguments)
+    return Route(
+        queues=sorted(queues),
+        ways=[_seen(way) for way in ways],
+        misses=[MissSeen(**asdict(_seen(way)), reason=reason) for way, reason in missed],
+        verdict=_verdict(start.exchange.name, reasons(ways, decode_arguments), missed, queue),
+    )
+
+
+def _verdict(
+    exchange: str, reached: Mapping[str, str], missed: Sequence[tuple[Way, str]], queue: str
+) -> str:
+    if queue in reached:
+        return f'The message would reach "{queue}", through {reached[queue]}.'
+    if reached and not queue:
+        return f"The message would reach {len(reached)} queue{'s' if len(reached) > 1 else ''}."
+    outcome = f'would not reach "{queue}"' if queue else "would reach no queue"
+    if missed:
+        way, reason = missed[0]
+        binding = f'from "{way.exchange.name}" to "{way.destination}"'
+        return f"The message {outcome}. The closest binding is the one {binding}, but {reason}."
+    if not exchange:
+        return f"The message {outcome}, because the routing key must be the queue's name."
+    to = "this queue" if queue else "a queue"
+    return f'The message {outcome}, because no binding leads from "{exchange}" to {to}.'
 
 
 def _seen(way: Way) -> WaySeen:
