@@ -128,6 +128,7 @@ members         200 GET    /api/queues/{vhost}/{queue}/peek
 members         200 GET    /api/queues/{vhost}/{queue}/origins
 members         200 POST   /api/queues/{vhost}/{queue}/move
 members         200 POST   /api/queues/{vhost}/{queue}/discard
+members         200 POST   /api/queues/{vhost}/{queue}/search
 members         404 DELETE /api/queues/{vhost}/{queue}/delayed/{sequence}
 tagged          200 GET    /api/trace/{value}
 tagged          200 GET    /api/delayed
@@ -257,6 +258,7 @@ BODIES: dict[str, Any] = {
     "POST /api/queues/{vhost}/{queue}/actions": {"action": "pause"},
     "POST /api/queues/{vhost}/{queue}/move": {"destination": "x", "sequences": []},
     "POST /api/queues/{vhost}/{queue}/discard": {"sequences": []},
+    "POST /api/queues/{vhost}/{queue}/search": {"text": "x"},
     "PUT /api/policies/{vhost}/{name}": {"pattern": "^x", "definition": {"max-length": 5}},
     "PUT /api/operator-policies/{vhost}/{name}": {
         "pattern": "^x",

@@ -98,6 +98,12 @@ def stamp_in(command: bytes) -> int:
     return stamp_ms
 
 
+def stamp_of(payload: memoryview) -> int:
+    """Return the stamp of an entry's payload."""
+    stamp_ms: int = _ENTRY.unpack_from(payload)[1]
+    return stamp_ms
+
+
 def is_entry(command: bytes) -> bool:
     """Whether a command from a peer is one of ours: a sealed payload or the no-op."""
     if command == NO_OP:

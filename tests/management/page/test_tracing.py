@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import trio
 
+from leveret.client import connect
 from leveret.tasks import App
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
-from tests.support.browser import Visitor, needs_browser
+from tests.support.browser import Visitor, needs_browser, visited
 
 pytestmark = needs_browser
 
@@ -42,3 +43,22 @@ async def test_a_new_user_finds_a_task_by_its_id_after_the_node_of_its_clients_d
         page = here.management_urls[1]
         await here.stop(1)
         await trio.to_thread.run_sync(steps, Visitor(driver, page))
+
+
+async def test_messages_are_found_in_all_queues_and_deleted(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.click("Search in queues")
+        visitor.fill(field="customer=<b>")
+        visitor.click("Search")
+        visitor.see("2 messages match, of 3 in 1 queue.")
+        visitor.click("Delete")
+        visitor.click("Delete 2 messages")
+        visitor.see("0 messages match, of 1 in 1 queue.")
+
+    async with visited(driver) as here, connect(here.broker.url) as c, c.channel() as channel:
+        await channel.declare_queue("orders", durable=True)
+        for customer in (b"<b>", b"ada", b"<b>"):
+            await channel.publish(b'{"customer": "%b"}' % customer, "orders")
+        await here.does(steps)
+        assert (await channel.get("orders")).body == b'{"customer": "ada"}'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -9,9 +10,13 @@ from typing import Any, Final
 import click
 import msgspec
 
+from leveret.broker.queues.actions.peeking import PEEK_MAX
 from leveret.cli.ctl.target import VHOST, Target, asks
+from leveret.cli.say import say
 from leveret.node.doors.cli import help_of
+from leveret.node.operations.entities import list_queues
 from leveret.node.operations.routes import MissSeen, Route, explain_route
+from leveret.node.operations.tracing.search import search_messages
 from leveret.node.operations.tracing.timeline import Timeline, trace
 from leveret.node.visible import visible
 
@@ -80,6 +85,71 @@ def _route(route: Route) -> Iterator[str]:
         else:
             yield f"yes  {line}: {'its name' if way.by == 'name' else 'the alternate exchange'}"
     yield route.verdict
+
+
+@click.command("search_messages", help=help_of(search_messages.help))
+@VHOST
+@click.option("--text", default="", help="Text in the body, the headers or the routing key.")
+@click.option("--header", default="", metavar="NAME[=VALUE]", help="A header.")
+@click.option("--field", default="", metavar="PATH[=VALUE]", help="A field of a JSON body.")
+@click.option("--older-than", default="", metavar="AGE", help="For example 10min or 2h.")
+@click.option("--newer-than", default="", metavar="AGE", help="For example 30s.")
+@click.option("--larger-than", default="", metavar="SIZE", help="Of the body, such as 100kB.")
+@click.option("--smaller-than", default="", metavar="SIZE", help="Of the body.")
+@click.option("--move-to", metavar="QUEUE", help="Move all matches to this queue.")
+@click.option("--requeue", is_flag=True, help="Move all matches to the end of their queue.")
+@click.option("--delete", is_flag=True, help="Delete all matches.")
+@click.option(
+    "--count",
+    type=click.IntRange(0, PEEK_MAX),
+    default=20,
+    show_default=True,
+    help="How many matches to show.",
+)
+@click.argument("queues", nargs=-1, metavar="[QUEUE]...")
+@asks
+def _search_messages(
+    *,
+    target: Target,
+    queues: tuple[str, ...],
+    move_to: str | None,
+    requeue: bool,
+    count: int,
+    **asked: Any,  # noqa: ANN401 - click's
+) -> None:
+    changes = (move_to is not None) + requeue + asked["delete"]
+    if changes > 1 or (changes and not queues):
+        raise click.UsageError("give only one of --move-to, --requeue and --delete, and a QUEUE")
+    if not queues:
+        listed = target.do(list_queues, vhost=asked["vhost"])
+        queues = tuple(row.name for row in listed.rows if row.messages != 0)
+    rows: list[dict[str, object]] = []
+    totals = Counter(matched=0, scanned=0, changed=0)
+    for queue in queues:
+        found = None
+        while found is None or not found.is_done:
+            found = target.do(
+                search_messages,
+                queue=queue,
+                destination=queue if requeue else move_to,
+                count=count - len(rows),
+                after=0 if found is None else found.after,
+                until=None if found is None else found.until,
+                **asked,
+            )
+            rows += ({"queue": queue, **msgspec.to_builtins(one)} for one in found.messages)
+            totals.update({name: getattr(found, name) for name in totals})
+        if found.is_full:
+            say(f'leveret: the queue "{move_to}" is full', err=True)
+    if not target.as_json and rows:
+        short = [row | {"payload": str(row["payload"])[:60]} for row in rows]
+        target.show(
+            short, ("queue", "sequence", "state", "routing_key", "payload_bytes", "payload")
+        )
+    text = f"{totals['matched']} of {totals['scanned']} messages match"
+    if changes:
+        text += f"; {totals['changed']} were {'deleted' if asked['delete'] else 'moved'}"
+    target.say({**totals, "messages": rows}, text)
 
 
 def _time(at_ms: int) -> str:

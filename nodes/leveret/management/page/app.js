@@ -16,6 +16,7 @@ import { Processors } from "./processors.js";
 import { forgetPublished } from "./publishing.js";
 import { Queue } from "./queue.js";
 import { Queues } from "./queues.js";
+import { Search } from "./search.js";
 import { Tasks } from "./tasks.js";
 import { Trace } from "./trace.js";
 import { User, Users } from "./users.js";
@@ -27,6 +28,7 @@ const PAGES = {
   overview: ["Overview", Overview],
   trace: ["Find by ID", Trace],
   queues: ["Queues", Queues, Queue],
+  search: ["Search in queues", Search],
   dead: ["Dead letters", DeadLetters],
   delayed: ["Delayed", Delayed],
   tasks: ["Tasks", Tasks],

@@ -2,9 +2,10 @@
 
 import { html, useEffect, useState } from "./html.js";
 import { call, get, path } from "./api.js";
-import { Action, Badge, Facts, Failure, Name, say } from "./parts.js";
+import { Action, at, Badge, Facts, Failure, Name, say } from "./parts.js";
 import { isEmpty } from "./queues.js";
 import { ago, count, moment, number, size } from "./texts.js";
+import { TraceLink } from "./trace.js";
 import { text, written } from "./values.js";
 
 const SHOWN = 20;
@@ -85,7 +86,7 @@ export function Messages({ queue, place }) {
     setPicked((before) => (isPicked ? [...before, sequence] : before.filter((one) => one !== sequence)));
   const done = () => look(offset);
   return html`<section><h2>Messages</h2>
-    <p class="quiet">Looking at messages does not change them, and consumers still get them.</p>
+    <p class="quiet">Looking at messages does not change them, and consumers still get them. <a href=${at(["search"], { queue: queue.name })}>Search in this queue</a></p>
     <${Failure} error=${error} />
     ${seen && html`<${DeadLetters} queue=${queue} seen=${seen} onDone=${() => look(0)} />`}
     ${seen?.map((message) => html`<${Message} key=${message.sequence} of=${message} isPicked=${picked.includes(message.sequence)} onPick=${queue.type !== "stream" && pick} />`)}
@@ -160,9 +161,10 @@ export function SendBack({ queue, name, onDone }) {
     text=${`Fix the cause first. Then ${count(queue.messages_ready, "message")} can go back to the queues that they came from, and will be delivered again.`} />`;
 }
 
-function Message({ of, isPicked, onPick }) {
+export function Message({ of, isPicked, onPick }) {
   const { holder } = of;
   const first = of.payload_encoding === "string" ? of.payload.slice(0, 200) : "binary";
+  const id = (of.headers.task && of.headers.id) || of.properties.message_id || of.properties.correlation_id;
   const mayPick = onPick && (of.state === "ready" || of.state === "delayed");
   return html`<div class="message">
     ${onPick && html`<input type="checkbox" aria-label=${`Select message ${of.position + 1}`} checked=${isPicked} disabled=${!mayPick} onChange=${(event) => onPick(of.sequence, event.target.checked)} />`}
@@ -175,6 +177,7 @@ function Message({ of, isPicked, onPick }) {
       <code>${first}</code>
     </summary>
     <${Facts} of=${[
+      ["Timeline", id && html`<${TraceLink} of=${text(id)} />`],
       ["Exchange", of.exchange || "default"],
       ["Size", size(of.payload_bytes)],
       ["Delivered to", holder && `${holder.connection ?? `node ${holder.node}`}, ${ago(holder.since_ms)}`],

@@ -70,7 +70,7 @@ class Peek(LeadAction["list[Peeked]"]):
                 (self._offset + at, sequence)
                 for at, (sequence, _) in zip(range(self._count), live, strict=False)
             ]
-        self._answer(self._look(lead, position, sequence) for position, sequence in chosen)
+        self._answer(look_at(lead, at, sequence, self._body_bytes) for at, sequence in chosen)
 
     def carry_out_on_stream(self, lead: StreamLead) -> None:
         """Answer at once; nothing of a stream is delayed, or in anybody's hands."""
@@ -79,7 +79,7 @@ class Peek(LeadAction["list[Peeked]"]):
             return
         records = lead.records_from(self._offset)
         self._answer(
-            self._described(self._offset + at, sequence, "ready", Record(record))
+            described(self._offset + at, sequence, "ready", Record(record), self._body_bytes)
             for at, (sequence, record) in zip(range(self._count), records, strict=False)
         )
 
@@ -95,44 +95,51 @@ class Peek(LeadAction["list[Peeked]"]):
             seen.append(peeked)
         self.reply(seen)
 
-    def _look(self, lead: Lead, position: int, sequence: int) -> Peeked | None:
-        state, dispatcher = lead.state, lead.dispatcher
-        location = state.locate(sequence)
-        if location is None:
-            return None
-        holder = dispatcher.holder(sequence)
-        place: Place = "leaving"
-        if holder is not None:
-            place = "unacknowledged"
-        elif dispatcher.is_delayed(sequence):
-            place = "delayed"
-        elif dispatcher.is_ready(sequence):
-            place = "ready"
-        return self._described(position, sequence, place, Record(lead.record(location)))._replace(
-            redelivered=dispatcher.is_redelivered(sequence),
-            returns=state.returns.get(sequence, 0),
-            due_ms=state.trait("due", sequence) if place == "delayed" else 0,
-            expires_ms=state.trait("deadline", sequence),
-            holder=None if holder is None else holder.key,
-            held_since_ms=0 if holder is None else holder.held[sequence],
-        )
 
-    def _described(self, position: int, sequence: int, place: Place, record: Record) -> Peeked:
-        return Peeked(
-            position=position,
-            sequence=sequence,
-            place=place,
-            redelivered=False,
-            returns=0,
-            due_ms=0,
-            expires_ms=0,
-            holder=None,
-            held_since_ms=0,
-            route=record.route,
-            header=record.header,
-            body_size=record.body_size,
-            body=record.body_start(self._body_bytes),
-        )
+def look_at(lead: Lead, position: int, sequence: int, body_bytes: int) -> Peeked | None:
+    """Return a message of a queue with its state; None if it has left."""
+    state, dispatcher = lead.state, lead.dispatcher
+    location = state.locate(sequence)
+    if location is None:
+        return None
+    holder = dispatcher.holder(sequence)
+    place: Place = "leaving"
+    if holder is not None:
+        place = "unacknowledged"
+    elif dispatcher.is_delayed(sequence):
+        place = "delayed"
+    elif dispatcher.is_ready(sequence):
+        place = "ready"
+    record = Record(lead.record(location))
+    return described(position, sequence, place, record, body_bytes)._replace(
+        redelivered=dispatcher.is_redelivered(sequence),
+        returns=state.returns.get(sequence, 0),
+        due_ms=state.trait("due", sequence) if place == "delayed" else 0,
+        expires_ms=state.trait("deadline", sequence),
+        holder=None if holder is None else holder.key,
+        held_since_ms=0 if holder is None else holder.held[sequence],
+    )
+
+
+def described(
+    position: int, sequence: int, place: Place, record: Record, body_bytes: int
+) -> Peeked:
+    """Return a message that no consumer has had, with the first bytes of its body."""
+    return Peeked(
+        position=position,
+        sequence=sequence,
+        place=place,
+        redelivered=False,
+        returns=0,
+        due_ms=0,
+        expires_ms=0,
+        holder=None,
+        held_since_ms=0,
+        route=record.route,
+        header=record.header,
+        body_size=record.body_size,
+        body=record.body_start(body_bytes),
+    )
 
 
 class Waiting(LeadAction[tuple[int, list[int]]]):

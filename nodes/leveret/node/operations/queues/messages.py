@@ -162,6 +162,11 @@ async def peek_here(
             only_delayed=only_delayed,
         ),
     )
+    return await with_holders(parts, uid, peeked)
+
+
+async def with_holders(parts: NodeParts, uid: int, peeked: list[Peeked]) -> list[MessageSeen]:
+    """Return messages as operators see them, with the names of the consumers that hold them."""
     keys = {one.holder for one in peeked if one.holder is not None}
     known = await _find_holders(parts.admin, uid, keys)
     return [_seen(one, known) for one in peeked]
