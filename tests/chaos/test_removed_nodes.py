@@ -45,7 +45,7 @@ def test_a_removal_that_would_leave_no_majority_is_refused_and_one_of_who_is_dow
         world.let_up(two)
         assert await until(lambda: world.are_serving, within_s=20)
         assert await remove_node(world, one, (two,))
-        assert "n2 is the last node" in await refusal(world, two, two)
+        assert "n2 cannot be removed, because it is the last node" in await refusal(world, two, two)
 
     run(1, main)
 

@@ -120,19 +120,22 @@ def test_a_node_that_is_killed_while_it_starts_ends_all(
     with start(tmp_path, cluster_ports()) as cluster:
         assert cluster.end() == 70
 
-    assert "ended while it was starting (killed by SIGKILL)" in "".join(cluster.lines)
+    assert "exited while it was starting (killed by SIGKILL)" in "".join(cluster.lines)
 
 
-@pytest.mark.parametrize(("offset", "whose"), [(1, "node-2"), (20_000, "node-1 for the other")])
+@pytest.mark.parametrize(
+    ("offset", "said"),
+    [(1, "node-2 cannot use {}:"), (20_000, "node-1 cannot use {} for the other nodes:")],
+)
 def test_a_port_that_is_taken_is_told_before_any_node_starts(
-    tmp_path: Path, offset: int, whose: str
+    tmp_path: Path, offset: int, said: str
 ) -> None:
     port = cluster_ports()
     with socket.create_server(("127.0.0.1", port + offset)), start(tmp_path, port) as cluster:
         assert cluster.end() == 3
 
     [line] = cluster.lines
-    assert f"127.0.0.1:{port + offset}, which {whose}" in line
+    assert said.format(f"127.0.0.1:{port + offset}") in line
     assert "Address already in use" in line
     proposed = re.search(r"leveret cluster --port (\d+)$", line.strip())
     assert proposed is not None

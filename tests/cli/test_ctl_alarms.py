@@ -54,4 +54,4 @@ def test_what_is_no_watermark_is_refused_before_a_node_is_asked(
     done = run("set_vm_memory_high_watermark", *arguments)
 
     assert 2 == done.exit_code
-    assert "give a fraction" in done.output or "expected a fraction" in done.output
+    assert "a fraction" in done.output

@@ -165,6 +165,6 @@ def test_quiet_changes_print_nothing_and_json_ones_their_outcome(folder: Path) -
 
 
 def test_a_wrong_password_ends_with_exit_code_6(folder: Path) -> None:
-    refusal = ControlError("refused", 'user "ada" does not exist, or has another password')
+    refusal = ControlError("refused", 'user "ada" does not exist, or the password is wrong')
     with canned_node(folder, {"authenticate_user": refusal}):
         assert 6 == run("authenticate_user", "ada", "wrong").exit_code

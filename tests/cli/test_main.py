@@ -72,7 +72,7 @@ def test_a_wrong_configuration_ends_with_code_2_and_all_problems_and_no_stack() 
 
     assert result.exit_code == 2
     assert "2 problems in the configuration:" in result.output
-    assert "amqp.frame_max = '1' (flag --set): must be at least 4KiB" in result.output
+    assert "amqp.frame_max = '1' (flag --set): the value must be at least 4KiB" in result.output
     assert "Traceback" not in result.output
 
 

@@ -106,18 +106,21 @@ def test_nobody_answers_where_no_worker_is(farm):
     [
         (["worker", "-A", "nowhere"], "there is no module 'nowhere' in this folder"),
         (["worker", "-A", "json"], "there is no app in 'json'"),
-        (["worker"], "the app is missing: give its module"),
+        (["worker"], "no app was given: name the app's module"),
         (["call", "-A", "farm", "farm.add", "-a", "2, 3"], "--args must be JSON, such as '[2, 2]'"),
         (["inspect", "-A", "farm", "shutdown"], "leveret control shutdown"),
         (["inspect", "-A", "farm", "actve"], "did you mean 'active'?"),
-        (["control", "-A", "farm", "revoke"], "give at least the first argument: revoke TASK_ID"),
+        (
+            ["control", "-A", "farm", "revoke"],
+            "an argument is missing; the usage is: revoke TASK_ID",
+        ),
         (
             ["control", "-A", "farm", "terminate", "KILL"],
             "the ID of the task is missing: write `terminate SIGNAL TASK_ID`",
         ),
-        (["multi", "start"], "no workers were given"),
+        (["multi", "start"], "give the names of the workers"),
         (["result", "-A", "farm", "nothing"], "nothing is known about task nothing"),
-        (["worker", "-A", "farm", "--autoscale", "ten"], "as 10,3, not ten,1"),
+        (["worker", "-A", "farm", "--autoscale", "ten"], "autoscale cannot be ten,1: give"),
         (["control", "-A", "farm", "revoke_by_stamped_headers", "hare"], "NAME=VALUE"),
         (
             ["control", "-A", "farm", "pool_grow", "ten"],
@@ -258,7 +261,7 @@ def test_beat_names_settings_without_effect_and_a_handler_may_end_its_start(farm
 
     assert 3 == found.returncode
     assert "the setting worker_lost_wait has no effect in Leveret" in found.stderr
-    assert "stopped the start" in found.stderr
+    assert "cancels the start-up" in found.stderr
 
 
 @pytest.mark.parametrize(

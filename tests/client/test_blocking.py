@@ -328,7 +328,7 @@ def test_calls_find_their_replies(connection: Connection, channel: Channel) -> N
     finally:
         deliveries.cancel()
         thread.join()
-    with pytest.raises(TimedOut, match=r"no answer within 0\.1 s"):
+    with pytest.raises(TimedOut, match=r"did not answer within 0\.1 s"):
         channel.call(b"abc", requests.name, timeout_s=0.1)
 
 

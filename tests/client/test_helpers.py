@@ -177,7 +177,7 @@ async def test_the_log_says_why_a_message_was_not_handled(
 
     [record] = caplog.records
     assert record.getMessage().startswith(
-        "could not process a message of the queue 'q' (attempt 1): TypeError"
+        "could not process a message from the queue 'q' (attempt 1): TypeError"
     )
     assert "write the handler with async def" in record.getMessage()
 

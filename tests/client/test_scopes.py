@@ -357,7 +357,7 @@ async def test_what_is_not_entered_says_what_to_do(autojump_clock: MockClock) ->
     async with connection:
         with pytest.raises(Misuse, match="async with connection"):
             await connection.channel().declare_queue("q")
-        with pytest.raises(Misuse, match="entered only once"):
+        with pytest.raises(Misuse, match="opened only once"):
             await connection.__aenter__()
 
 

@@ -96,7 +96,7 @@ def test_another_password_counts_for_the_next_login_on_all_nodes(cluster: Cluste
         wait_until(lambda: not is_let_in(cluster[1], "changing", "before"))
         with client(cluster[2], "changing", "after"):
             channel.queue_declare("", exclusive=True)  # who is in stays
-    with pytest.raises(NotDone, match="another password"):
+    with pytest.raises(NotDone, match="the password is wrong"):
         do(cluster[2], "authenticate_user", user="changing", password="before")
 
 

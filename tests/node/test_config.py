@@ -102,8 +102,8 @@ def test_all_problems_of_all_sources_come_at_once_with_origin_and_advice(tmp_pat
             " LEVERET_AMQP_BACKLOG?"
         ),
         (
-            "storage.cache_bytes = '1' (environment LEVERET_STORAGE_CACHE_BYTES): must be at least"
-            " 1MiB"
+            "storage.cache_bytes = '1' (environment LEVERET_STORAGE_CACHE_BYTES): the value must "
+            "be at least 1MiB"
         ),
         (
             "amqp.listen = '5672' (flag --listen): expected an address and a port, such as"
@@ -229,9 +229,9 @@ def test_a_value_is_taken_as_people_write_it(
 @pytest.mark.parametrize(
     ("toml", "text"),
     [
-        ("[node]\nmemory_watermark = 60", "a node needs more than 60 bytes"),
+        ("[node]\nmemory_watermark = 60", "the value means 60 bytes"),
         ("[node]\nmemory_watermark = 1.5", "expected a fraction"),
-        ("[storage]\ndisk_free_limit_bytes = 1.0", "a number of bytes must be whole"),
+        ("[storage]\ndisk_free_limit_bytes = 1.0", "a size in bytes must be a whole number"),
         ("memory_watermark = 0.4", "this setting needs a section; write node.memory_watermark = …"),
         ('[amqp]\nlisten = ["amqp://127.0.0.1:5672"]', 'a port without "//"'),
     ],

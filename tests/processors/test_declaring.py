@@ -125,9 +125,9 @@ async def test_what_takes_from_an_exchange_has_a_queue_that_goes_with_it(autojum
         ),
         (
             '{"type": "split", "src-queue": "q"}',
-            "a processor of this type must publish somewhere: set",
+            "a processor of this type needs a destination: set",
         ),
-        ('{"type": "split", "dest-queue": "q"}', "take messages from one place"),
+        ('{"type": "split", "dest-queue": "q"}', "needs exactly one source"),
         (
             '{"type": "split", "src-queue": "q", "dest-queue": "q"}',
             "the queue that it takes messages from",
@@ -145,7 +145,7 @@ async def test_what_takes_from_an_exchange_has_a_queue_that_goes_with_it(autojum
         ),
         (
             '{"type": "web-hook", "src-queue": "q", "url": "http://a/", "secret": "x"}',
-            'a secret must be "whsec_"',
+            'a secret must consist of "whsec_"',
         ),
         (
             '{"type": "web-hook", "src-queue":"q", "url":"http://a", "request-headers":{"te":""}}',

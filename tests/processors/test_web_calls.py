@@ -111,11 +111,12 @@ async def test_what_fails_for_good_goes_aside_with_the_beginning_of_the_answer(
     assert 3 == len(asked.requests)
     told = failed[b'{"id": 1}']
     assert (
-        "3 requests to api.example.com failed; the last error: the answer has the status 500"
+        "3 requests to api.example.com failed; the last error: the web service answered with the "
+        "status 500"
     ) == told["x-processor-error"]
     assert (500, "no€ " * 250) == (told["x-processor-status"], told["x-processor-answer"])
     assert (
-        "the value of {body.id} in this message is null"
+        "the value of {body.id} in this message is null, which cannot be inserted into a template"
         == failed[b'{"no id": 1}']["x-processor-error"]
     )
 
@@ -125,25 +126,22 @@ async def test_what_fails_for_good_goes_aside_with_the_beginning_of_the_answer(
     [
         (
             {"request_headers": {"Authorization": "Bearer s3cret {headers.place}"}},
-            "request header 'Authorization' has a character that HTTP does not allow there",
+            (
+                "request header 'Authorization' contains a character that is not allowed in HTTP "
+                "headers"
+            ),
         ),
         (
             {"request_headers": {"Authorization": "{join(' ', ['s3cret', headers.number])}"}},
-            (
-                "request header 'Authorization' cannot be created, because its "
-                "expression does not work with this message"
-            ),
+            "the expression for request header 'Authorization' failed on this message",
         ),
         (
             {"request_body": "{key: 's3cret', size: abs(body.id)}"},
-            (
-                "the request body cannot be created, because its expression does not work "
-                "with this message"
-            ),
+            ("the expression for the request body failed on this message"),
         ),
         (
             {"url": "http://api.example.com/?key={join('', ['s3cret', headers.number])}"},
-            ("the URL cannot be created, because its expression does not work with this message"),
+            ("the expression for the URL failed on this message"),
         ),
     ],
 )

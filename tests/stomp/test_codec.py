@@ -103,13 +103,13 @@ def test_a_password_in_connect_has_no_escapes() -> None:
         (b"SEND\na\n\n\0", "no value: 'a'"),
         (b"SEND\na:\\t\n\n\0", "escape sequence '\\t'"),
         (b"SEND\na:b\0", "no blank line"),
-        (b"SEND\ncontent-length:1\n\nab\0", "no NUL"),
+        (b"SEND\ncontent-length:1\n\nab\0", "does not end with a NUL"),
         (b"SEND\ncontent-length:-1\n\n\0", "is -1"),
         (b"SEND\ncontent-length:many\n\n\0", "whole number, not 'many'"),
         (b"SEND\ncontent-length:1001\n\n", "message size 1001 is larger"),
         (b"SEND\n\n" + bytes(1) + b"SEND\n\n" + b"x" * 1001, "message size above 1000"),
         (b"ACK\n\n" + b"x" * 1025, "message size above 1024"),
-        (b"SEND\na:" + b"x" * HEAD_BYTES_MAX, f"more than {HEAD_BYTES_MAX} octets"),
+        (b"SEND\na:" + b"x" * HEAD_BYTES_MAX, f"larger than {HEAD_BYTES_MAX} octets"),
     ],
 )
 @pytest.mark.parametrize("step", [1 << 20, 997])

@@ -105,11 +105,15 @@ def test_protocol_1_is_read():
 @pytest.mark.parametrize(
     ("headers", "body", "words"),
     [
-        ({}, b"{}", "name of the task is missing"),
+        ({}, b"{}", "does not contain the name of a task"),
         ({}, b"hello", "not valid json"),
         ({"task": "t", "id": "7"}, b"[1]", "args, kwargs, embed"),
-        ({"task": "t", "id": "7"}, b'["text", {}, null]', "a list and a dictionary"),
-        ({"task": "t", "id": "7", "eta": "soon"}, b"[[], {}, null]", "eta is not a time"),
+        ({"task": "t", "id": "7"}, b'["text", {}, null]', "args must be a list"),
+        (
+            {"task": "t", "id": "7", "eta": "soon"},
+            b"[[], {}, null]",
+            "eta is not a valid date and time",
+        ),
         ({"task": "t"}, b"[[], {}, null]", "the task has no id"),
         ({"task": "t", "id": "7", "compression": "rot13"}, b"x", "rot13"),
         ({"task": "t", "id": "7", "compression": "application/x-gzip"}, b"x", "x-gzip"),

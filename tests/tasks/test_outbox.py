@@ -165,7 +165,7 @@ def test_what_is_wrong_is_told_where_the_call_is_made(app, shop):
             outbox.delay(session, pack, object())
         with pytest.raises(ValueError, match="priority must be a number from 0 to 255, not 'high'"):
             outbox.call(session, pack.s(1), priority="high")
-        with pytest.raises(ImproperlyConfigured, match="does not know where its table is"):
+        with pytest.raises(ImproperlyConfigured, match="does not know which database to use"):
             outbox.start()
 
 

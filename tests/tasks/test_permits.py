@@ -244,8 +244,8 @@ async def test_a_rate_outlives_its_workers(leveret_broker, autojump_clock):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"at_most": "many"}, "at_most must be the number of tasks"),
-        ({"at_most": 0}, "at_most must be the number of tasks"),
+        ({"at_most": "many"}, "at_most, the number of tasks"),
+        ({"at_most": 0}, "at_most, the number of tasks"),
         ({"cluster_rate_limit": "often"}, "a rate limit must be written as"),
         ({"at_most": 1, "limit_by": "fox"}, r"names of arguments \(hare, seconds\)"),
     ],
@@ -267,5 +267,7 @@ async def test_a_task_fails_if_its_key_cannot_be_told(leveret_broker, autojump_c
     app = farm.app()
 
     async with worker(farm.app(), farm.url), app.open():
-        with pytest.raises(InvalidTaskError, match="limit_by of feed raised TypeError"):
+        with pytest.raises(
+            InvalidTaskError, match="task feed: its 'limit_by' function raised TypeError"
+        ):
             await (await app.tasks["feed"].send(1))

@@ -69,5 +69,5 @@ async def test_functions_have_a_thread_for_each_new_place(app, leveret_worker):
 
 @pytest.mark.parametrize("written", [("ten",), ("3", "10"), ("0",), (None,), ("3", "x")])
 def test_bounds_that_are_none_are_refused(written):
-    with pytest.raises(ImproperlyConfigured, match="as 10,3, not"):
+    with pytest.raises(ImproperlyConfigured, match="such as 10,3"):
         bounds(*written)

@@ -194,8 +194,8 @@ async def test_the_certificate_must_be_that_of_the_hello(stranger: tuple[str, No
     )
 
     reason = (
-        "node 2 shows the certificate of another node or cluster; give it a certificate "
-        "for node 2 of 'hares'"
+        "node 2 presented the certificate of another node or cluster; it needs a certificate that "
+        "was issued for node 2 of 'hares'"
     )
     assert ((True, reason), (False, reason)) == (dialled, accepted)
 
@@ -257,14 +257,16 @@ def hello_payload(**changes: object) -> dict[str, object]:
             hello_payload(version=3, oldest=2),
             (
                 "the two nodes cannot communicate, because one supports protocol versions 2 "
-                "to 3, and the other 1 to 1; install versions that are closer together"
+                "to 3, and the other supports versions 1 to 1; "
+                "install versions that are closer together"
             ),
         ),
         (
             hello_payload(version=0, oldest=0),
             (
                 "the two nodes cannot communicate, because one supports protocol versions 0 "
-                "to 0, and the other 1 to 1; install versions that are closer together"
+                "to 0, and the other supports versions 1 to 1; "
+                "install versions that are closer together"
             ),
         ),
         (hello_payload(version="1"), "field version .* is malformed"),
@@ -297,7 +299,7 @@ def test_a_newer_node_that_still_speaks_our_protocol_is_welcome() -> None:
     [
         (b"GET / HTTP/1.1\r\n\r\n", "not a Leveret node.*the limit is 4096"),
         (struct.pack("<I", 4097), "a frame has 4097 bytes, but the limit is 4096"),
-        (struct.pack("<I", 3) + b"\xc1\xc1\xc1", "not MessagePack"),
+        (struct.pack("<I", 3) + b"\xc1\xc1\xc1", "not valid MessagePack"),
         (struct.pack("<I", 4) + b"\x92\xa1a\x01", "the other side sent a instead of #hello"),
         (
             b"\x16\x03\x01\x02\x00\x01\x00",

@@ -167,7 +167,7 @@ async def test_a_node_that_does_not_admit_says_so(
     async with trio.open_nursery() as nursery:
         at = await start(nursery, Node(identity(1)))
         with pytest.raises(
-            Refused, match="the node that was asked has not started completely; try again"
+            Refused, match="the node that you are joining through is still starting; try again"
         ):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
@@ -182,7 +182,7 @@ async def test_a_cluster_that_does_not_decide_refuses_after_half_a_minute(
         at = await cluster.start(nursery)
         since = trio.current_time()
         with pytest.raises(
-            Refused, match="did not admit the node within 30 s; check that a majority"
+            Refused, match="did not admit the new node within 30 s; check that a majority"
         ):
             await newcomer(at, tmp_path)
 
@@ -209,7 +209,7 @@ async def test_no_more_than_four_join_at_once(
             for number in range(2, 6):
                 waiting.start_soon(wait, number)
             await wait_all_tasks_blocked()
-            with pytest.raises(Refused, match="was asked is already admitting 4"):
+            with pytest.raises(Refused, match="joining through is already admitting 4"):
                 await newcomer(at, tmp_path, listen_on=Address("127.0.0.1", 30009))
         cluster.is_stuck = False
         await newcomer(at, tmp_path)
@@ -254,7 +254,7 @@ async def test_somebody_else_at_the_newcomers_address_is_no_newcomer(
             net.listeners[HERE.host, HERE.port] = net.listeners[at.host, at.port]
 
         nursery.start_soon(take_port)
-        with pytest.raises(Refused, match=r"at 127\.0\.0\.1:30002, another program answers"):
+        with pytest.raises(Refused, match=r"answers at 127\.0\.0\.1:30002 is not the new node"):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests
@@ -400,7 +400,7 @@ async def test_without_the_authoritys_key_a_member_says_who_can_admit(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=r"ca\.key is missing next to its ca\.pem.*join through a"
+            Refused, match=r"ca\.key is missing from .* its ca\.pem.*join through a"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()
@@ -421,7 +421,7 @@ async def test_without_a_certificate_one_may_only_ask_to_join(
         second.peers._client_tls = newcomer_context()
         await start(nursery, second)
         with trio.fail_after(30):
-            while not any("shows no certificate" in why for _, why in said(caplog)):
+            while not any("did not present a certificate" in why for _, why in said(caplog)):
                 await trio.lowlevel.checkpoint()
         assert frozenset() == cluster.node.peers.up
         nursery.cancel_scope.cancel()
@@ -499,7 +499,7 @@ async def test_a_member_that_does_not_hold_the_token_gives_nothing_to_keep(
             ],
         )
         with pytest.raises(
-            Refused, match="has another cluster token than this node; check the address"
+            Refused, match="has a different cluster token from this node; check the address"
         ) as caught:
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()

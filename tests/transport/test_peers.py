@@ -462,8 +462,8 @@ async def test_a_certificate_of_another_node_is_refused(
     )
 
     why = (
-        "node 2 shows the certificate of another node or cluster; give it a certificate "
-        "for node 2 of 'hares'"
+        "node 2 presented the certificate of another node or cluster; it needs a certificate that "
+        "was issued for node 2 of 'hares'"
     )
     assert {
         f"this node refused the connection: {why}",

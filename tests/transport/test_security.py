@@ -74,7 +74,7 @@ def test_missing_and_malformed_files_are_clear_errors(tmp_path: Path) -> None:
     ClusterCredentials("hares", new_token()).save(tmp_path)
     (tmp_path / "node.pem").write_text("half")
     with pytest.raises(
-        TransportError, match=r"must contain all of ca\.pem, node\.pem and node\.key for TLS, or"
+        TransportError, match=r"contains only some of the files ca\.pem, node\.pem and node\.key"
     ):
         ClusterCredentials.load(tmp_path)
     (tmp_path / "token").write_text("no digits")

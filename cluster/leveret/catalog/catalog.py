@@ -120,8 +120,8 @@ class Catalog:
             await answered.wait()
         if not replies:
             raise CatalogTimeout(
-                f"the cluster's catalog did not answer within {within_s} s; check with "
-                "`leveret ctl cluster status` that a majority of the nodes is running"
+                f"the cluster's catalog did not answer within {within_s} s; run `leveret ctl "
+                "cluster status` to check that a majority of the nodes is running"
             )
         if isinstance(replies[0], Refusal):
             raise ChangeRefused(replies[0])

@@ -200,7 +200,7 @@ def decode_entry(payload: bytes, *, newest: int = NEWEST) -> Entry:
         ) from error
     if offset != len(payload):
         raise BadEntry(
-            "the log entry is damaged: unexpected bytes follow the last batch of commands"
+            "the log entry is damaged: there are extra bytes after its last batch of commands"
         )
     return Entry(stamp_ms, batches)
 
@@ -217,7 +217,9 @@ def split_commands(batch: Batch) -> list[tuple[bytes, int]]:
     for _ in range(batch.commands):
         start = offset + COMMAND_HEAD_SIZE
         if start > len(body):
-            raise BadEntry("the log entry is damaged: the length of a command is incomplete")
+            raise BadEntry(
+                "the log entry is damaged: it ends in the middle of a command's length field"
+            )
         offset = start + _LENGTH.unpack_from(body, offset)[0]
         if offset > len(body):
             raise BadEntry(
@@ -226,7 +228,7 @@ def split_commands(batch: Batch) -> list[tuple[bytes, int]]:
         commands.append((body[start:offset], start))
     if offset != len(body):
         raise BadEntry(
-            "the log entry is damaged: unexpected bytes follow the last command of a batch"
+            "the log entry is damaged: there are extra bytes after the last command of a batch"
         )
     return commands
 

@@ -337,7 +337,10 @@ def _append(fields: tuple[object, ...]) -> Append:
     if previous_index < 1 or previous_term > term:
         raise BadMessage("the message refers to a previous log entry that cannot exist")
     if entries and (entries[0][0] < previous_term or entries[-1][0] > term):
-        raise BadMessage("the terms of the log entries do not match the term of the message")
+        raise BadMessage(
+            "the Raft terms of the log entries in a message do not match the term of the message "
+            "itself"
+        )
     return Append(term, sequence, previous_index, previous_term, commit_index, safe_index, entries)
 
 
@@ -345,9 +348,9 @@ def _reply(fields: tuple[object, ...]) -> Reply:
     term, sequence, next_index = _all_numbers(fields[:3])
     is_success, is_reset = fields[3:]
     if type(is_success) is not bool or type(is_reset) is not bool:
-        raise BadMessage("a field of the reply must be true or false, but is not")
+        raise BadMessage("a Raft reply has an invalid value in a field that must be true or false")
     if next_index < 1 or (is_success and is_reset):
-        raise BadMessage("the fields of the reply contradict each other")
+        raise BadMessage("the fields of a Raft reply contradict each other")
     return Reply(term, sequence, next_index, is_success, is_reset)
 
 
@@ -364,7 +367,10 @@ def _check(message: Message) -> None:
     match message:
         case StatePart(size=size, offset=offset, part=part):
             if offset + len(part) > size or (not part and size):
-                raise BadMessage("a part of a snapshot is empty, or is longer than the snapshot")
+                raise BadMessage(
+                    "received a chunk of a snapshot that is either empty or longer than the whole "
+                    "snapshot"
+                )
         case EntriesPart(entries):
             if not all(is_entry(command) for _, _, command in entries):
                 raise BadMessage("a log entry in the message does not have Leveret's format")

@@ -151,8 +151,8 @@ class GroupLog:
             return
         if index <= self.commit_index or index < self.first_index:
             raise self._violation(
-                f"cannot remove the entries from {index} on from the log, because the entries "
-                f"up to {self.commit_index} are committed"
+                f"cannot truncate the log at entry {index}, because the entries up to "
+                f"{self.commit_index} are committed"
             )
         self._forget_from(index)
         self.last_index = index - 1
@@ -415,7 +415,7 @@ class GroupLog:
             )
         if term > _TERM_MAX or len(command) > PAYLOAD_BYTES_MAX:
             raise self._violation(
-                f"cannot append entry {index}, because the journal cannot store such a high number"
+                f"cannot append entry {index}, because this index is too high for the journal"
             )
         record = new_record((Kind.ENTRY, self.number, index, term, command))
         if self.fetched:

@@ -146,7 +146,10 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
         if number != numbers[-1]:
             # A segment is begun only when the one before has been written and synced.
             raise CorruptJournal(
-                reader.name, 0, "the file contains no valid record, although there is a newer file"
+                reader.name,
+                0,
+                "this journal file contains no valid record, but only the newest journal file "
+                "may be empty",
             )
         disk.remove(reader.name)
     return None
@@ -159,7 +162,7 @@ def _older_segments(newest: SegmentReader) -> dict[int, int]:
     for records in newest.flushes():
         if is_first:
             if records[0].kind != Kind.HEAD:
-                raise CorruptJournal(newest.name, 0, "the file's header is missing")
+                raise CorruptJournal(newest.name, 0, "the journal file's header is missing")
             expected = read_head(newest.view, records[0])
             is_first = False
         for record in records:
@@ -171,7 +174,7 @@ def _older_segments(newest: SegmentReader) -> dict[int, int]:
 def _check_present(expected: dict[int, int], numbers: list[int]) -> None:
     missing = sorted(set(expected) - set(numbers))
     if missing:
-        raise CorruptJournal(segment_name(missing[0]), 0, "the file is missing")
+        raise CorruptJournal(segment_name(missing[0]), 0, "this journal file is missing")
 
 
 def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: int | None) -> None:
@@ -211,7 +214,7 @@ async def _cut_tail(disk: Disk, reader: SegmentReader) -> None:
         file.close()
     if reader.data[reader.end :].strip(b"\0"):
         log.warning(
-            "removed an incomplete record from the end of the journal, where the last run "
-            "stopped; no confirmed message is lost",
+            "removed an incomplete record from the end of the journal, because the node was "
+            "stopped while writing it; no confirmed message is lost",
             extra={"file": reader.name, "offset": reader.end, "cut_bytes": size - reader.end},
         )

@@ -92,7 +92,7 @@ class KernelSyncer:
     def __init__(self, folder: str) -> None:
         numbers = _NUMBERS.get(platform.machine()) if sys.platform == "linux" else None
         if numbers is None or sys.byteorder != "little" or ctypes.sizeof(ctypes.c_void_p) != 8:
-            raise OSError("this machine does not support asynchronous disk syncs by the kernel")
+            raise OSError("this machine's kernel does not support asynchronous disk syncs")
         self._numbers = numbers
         # PyDLL keeps the GIL: these calls return in microseconds, and releasing the GIL around
         # them would hand it to another thread for up to a switch interval (5 ms).

@@ -128,12 +128,12 @@ class Admitter:
         """
         if self._handler is None:
             raise Refused(
-                "the node that was asked has not started completely; try again in a moment"
+                "the node that you are joining through is still starting; try again in a moment"
             )
         if self._joining >= self._config.joins_max:
             raise Refused(
-                f"the node that was asked is already admitting {self._joining} other nodes; "
-                "try again in a moment"
+                f"the node that you are joining through is already admitting {self._joining} "
+                "other nodes; try again in a moment"
             )
         self._joining += 1
         try:
@@ -150,8 +150,8 @@ class Admitter:
         finally:
             self._joining -= 1
         raise Refused(
-            f"the cluster did not admit the node within {self._config.join_timeout_s:g} s; check"
-            " that a majority of its nodes is running, then try again"
+            f"the cluster did not admit the new node within {self._config.join_timeout_s:g} s; "
+            "check that a majority of the cluster's nodes is running, then try again"
         )
 
     def _authority(self, request: JoinRequest) -> CertificateAuthority:
@@ -164,8 +164,9 @@ class Admitter:
         if not self._tls.authority_key.exists():
             raise Refused(
                 f"node {self._party.identity.node} cannot sign certificates for new nodes, "
-                f"because the file {self._tls.authority_key.name} is missing next to its "
-                "ca.pem; copy the file there, or join through a node that has it"
+                f"because the file {self._tls.authority_key.name} is missing from the folder that "
+                "contains its ca.pem; copy the file into this folder, or join through a node that "
+                "has the file"
             )
         try:
             load_public_key(request.public_key)
@@ -199,14 +200,14 @@ class Admitter:
                     answer = await self._read_reached(probe)
         except trio.TooSlowError as error:
             raise Refused(
-                f"nothing answers at {at}, where the new node should listen; {ADVICE}"
+                f"nothing answers at {at}, which is the address that the new node gave; {ADVICE}"
             ) from error
         except WIRE_ERRORS as error:
             raise Refused(
                 f"the cluster cannot reach the new node at {at} ({describe(error)}); {ADVICE}"
             ) from error
         if not proves(answer, proofs.reached()):
-            raise Refused(f"at {at}, another program answers instead of the new node; {ADVICE}")
+            raise Refused(f"the program that answers at {at} is not the new node; {ADVICE}")
 
     async def _read_reached(self, probe: Wire) -> object:
         """Return the proof of who is there, whatever it may be; None if it is not even a frame."""

@@ -119,7 +119,7 @@ def decode_body(body: bytes | bytearray | memoryview) -> Message:
     # MemoryError: deep nests of large headers; the reserved arrays are gone by now.
     except (ValueError, TypeError, OverflowError, RecursionError, MemoryError) as error:
         raise EnvelopeError(
-            f"a frame is not MessagePack: {error or type(error).__name__}"
+            f"a frame is not valid MessagePack: {error or type(error).__name__}"
         ) from error
     if type(message) is not tuple or len(message) != 2 or type(message[0]) is not str:
         raise EnvelopeError("a frame does not consist of a channel and a payload")

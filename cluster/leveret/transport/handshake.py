@@ -146,19 +146,19 @@ class Party:
             )
         if they.restored != me.restored:
             raise Refused(
-                f"nodes {they.node} and {me.node} belong to two different clusters that are "
-                f"both called {me.cluster!r}, because one cluster was restored from a back-up "
-                "of the other"
+                f"nodes {they.node} and {me.node} belong to two different clusters. Both are "
+                f"called {me.cluster!r}, because one cluster was restored from a back-up of the "
+                "other"
             )
         if wire.is_tls and wire.certified is None:
             raise Refused(
-                f"node {they.node} shows no certificate, so it cannot connect as a member of "
-                "the cluster"
+                f"node {they.node} did not present a certificate, so it cannot connect as a "
+                "member of the cluster"
             )
         if wire.is_tls and wire.certified != (they.cluster, they.node):
             raise Refused(
-                f"node {they.node} shows the certificate of another node or cluster; give it a "
-                f"certificate for node {they.node} of {they.cluster!r}"
+                f"node {they.node} presented the certificate of another node or cluster; it needs "
+                f"a certificate that was issued for node {they.node} of {they.cluster!r}"
             )
         if they.node == me.node:
             raise Refused(f"two nodes have the id {me.node}; give each node its own node.id")

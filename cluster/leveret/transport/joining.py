@@ -251,7 +251,7 @@ class _Newcomer:
         proof = await read_opening(wire, (PROOF,), max_bytes=self._config.hello_max_bytes)
         if not proves(proof.payload, proofs.member(said.body)):
             raise Refused(
-                f"the node at {self._at} has another cluster token than this node; check the "
+                f"the node at {self._at} has a different cluster token from this node; check the "
                 "address and the token"
             )
         admitted = Admitted.parse(said.payload, needs_certificate=wire.is_tls)

@@ -87,11 +87,11 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         )
     if header == AMQP:
         raise Refused(
-            "a client connected to the port for nodes, or a node to the port for clients; "
-            "nodes connect to port 25672 by default"
+            "wrong port: either a client connected to the port for nodes, or a node connected to "
+            "the port for clients. The default port for nodes is 25672"
         )
     if not wire.is_tls and header[:2] == TLS_ALERT:
-        raise SpeaksTls("the other node accepts only connections with TLS")
+        raise SpeaksTls("the other node accepts only TLS connections")
     try:
         size = envelope.body_size(header, frame_max_bytes=max_bytes)
         body = await _read_exactly(wire, size)
@@ -187,8 +187,8 @@ class Fields:
         if oldest > VERSION or version < OLDEST:
             raise Refused(
                 "the two nodes cannot communicate, because one supports protocol versions "
-                f"{oldest} to {version}, and the other {OLDEST} to {VERSION}; install versions "
-                "that are closer together"
+                f"{oldest} to {version}, and the other supports versions {OLDEST} to {VERSION}; "
+                "install versions that are closer together"
             )
         return version, oldest
 

@@ -183,8 +183,8 @@ class ClusterCredentials:
         there = [p for p in (files.authority, files.certificate, files.key) if p.exists()]
         if there and len(there) < 3:
             raise TransportError(
-                f"{folder} must contain all of ca.pem, node.pem and node.key for TLS, or none "
-                "of them"
+                f"{folder} contains only some of the files ca.pem, node.pem and node.key; TLS "
+                "needs all three"
             )
         if there:
             _read_private(files.key)

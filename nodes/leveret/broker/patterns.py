@@ -40,7 +40,7 @@ class Pattern:
             ValueError: it is none: what is wrong with it, and at which character.
         """
         if found := _NO_TEXT.search(text):
-            raise ValueError("a byte that is not valid UTF-8", found.start())
+            raise ValueError("the pattern is not valid UTF-8", found.start())
         classes = pcre2.UNICODE if _UNICODE_FLAG.match(text) else pcre2.ASCII
         try:
             # Compiled to machine code it would count other steps on each kind of processor.

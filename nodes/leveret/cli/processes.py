@@ -185,7 +185,7 @@ class Processes:
         member.rest_s = first_s if was_well else min(max(2 * member.rest_s, first_s), most_s)
         member.up_since = 0.0
         log.warning(
-            "a process of this node ended; starting it again",
+            "a process of this node has exited; starting it again",
             extra={"number": member.number, "how": member.ending, "in_s": member.rest_s},
         )
 
@@ -224,9 +224,9 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "a restarted process does not serve clients, so the other processes "
-                        "were not restarted: look at the log of this process, then send SIGHUP "
-                        "again",
+                        "a process does not serve clients after its restart, so the remaining "
+                        "processes were not restarted: look at the log of the failed process, "
+                        "then send SIGHUP again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )
                     break
@@ -306,8 +306,8 @@ def _check_ports(config: NodeConfig) -> None:
         for address in cast("tuple[Address, ...]", config.value(name)):
             if trouble_with(address) == errno.EADDRINUSE:
                 raise PortUnusable(
-                    f"the address {address} is already in use, perhaps by another node; change"
-                    f" {name}, or leave it empty"
+                    f"the address {address} is already in use, perhaps by another node; change "
+                    f"the setting {name}, or leave it empty"
                 )
 
 

@@ -105,7 +105,7 @@ def parse_url(
     if not isinstance(url, str):
         targets = [parse_url(one, tls=tls, name=name) for one in url]
         if not targets:
-            raise InvalidUrl("no URL is given")
+            raise InvalidUrl("the broker's URL is missing")
         return replace(
             targets[0],
             addresses=merged(target.addresses for target in targets),
@@ -147,7 +147,7 @@ def _parsed(url: str, tls: ssl.SSLContext | None, name: str) -> Target:
             "amqp://guest:guest@localhost:5672/"
         )
     if "@" in parts.path and "@" not in parts.netloc:
-        raise InvalidUrl("the host is missing in the URL")
+        raise InvalidUrl("the URL does not contain a host")
     if parts.fragment:
         raise InvalidUrl("the URL contains a #: in a password, write it as %23")
     is_secure = parts.scheme == "amqps"

@@ -60,7 +60,8 @@ class Channel(Declarations):
     async def __aenter__(self) -> Self:
         if self._opened is not None:
             raise Misuse(
-                "a channel can be entered only once: call connection.channel() for another one"
+                "a channel can be opened only once: call connection.channel() again to get a new "
+                "channel"
             )
         self._opened = self._connection._core.open_channel(
             confirms=self._confirms,
@@ -153,8 +154,8 @@ class Channel(Declarations):
             return
         if mandatory:
             raise Misuse(
-                "a mandatory message needs a channel with confirms, because without them nobody "
-                "learns that the broker returned it"
+                "a mandatory message needs a channel with confirms, because the client needs "
+                "confirms to find out whether the broker has returned the message"
             )
         await connection._until_live()
         while self._core.transaction.committing is not None:

@@ -117,13 +117,16 @@ class Connection(Traffic):
 
     async def __aenter__(self) -> Self:
         if self._nursery is not None:
-            raise Misuse("a connection can be entered only once: call connect() for another one")
+            raise Misuse(
+                "a connection can be opened only once: call connect() again to get a new connection"
+            )
         try:
             self._token = trio.lowlevel.current_trio_token()
         except RuntimeError:
             raise Misuse(
-                "this connection works only inside trio.run(): elsewhere, use "
-                "leveret.client.blocking, and in asyncio call it through asyncio.to_thread"
+                "this connection works only inside trio.run(). Without trio, use "
+                "leveret.client.blocking. In an asyncio program, call the blocking client through "
+                "asyncio.to_thread"
             ) from None
         self._nursery = trio.open_nursery()
         nursery = await self._nursery.__aenter__()

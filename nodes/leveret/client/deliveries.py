@@ -100,7 +100,8 @@ class Deliveries:
     async def _start(self) -> ConsumerCore:
         if self._consumer is not None:
             raise Misuse(
-                "a consumer can be started only once: call channel.consume() for another one"
+                "a consumer can be started only once: call channel.consume() again to get a new "
+                "consumer"
             )
         consumer = self._consumer = self._channel._core.consume(
             self._queue,
@@ -138,8 +139,8 @@ class Deliveries:
                     raise again(consumer.error) from None
                 if self._parking.is_taken:
                     raise Misuse(
-                        "another task is already waiting for a message of this consumer: give"
-                        " each task its own consumer, or let one task pass the messages on"
+                        "another task is already waiting for a message from this consumer: give "
+                        "each task its own consumer, or let one task pass the messages on"
                     )
                 consumer.notify = self._parking.wake
                 await self._parking.wait()

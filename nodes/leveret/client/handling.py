@@ -114,7 +114,7 @@ def value_of(message: BaseMessage, serializers: Mapping[str, Serializer]) -> obj
 def log_failure(queue: str, failures: int, error: Exception) -> None:
     """Tell the log that a handler failed, with its stack: nobody else hears of it."""
     told = {"queue": queue, "failures": failures, "error": error}
-    text = "could not process a message of the queue %r (attempt %d): %s: %s"
+    text = "could not process a message from the queue %r (attempt %d): %s: %s"
     stack = None if isinstance(error, Undecodable) else error
     log.warning(text, queue, failures, type(error).__name__, error, extra=told, exc_info=stack)
 
@@ -123,8 +123,8 @@ def log_unsettled(queue: str, error: Exception) -> None:
     """Tell the log that a message is not settled, so that it comes again."""
     told = {"queue": queue, "error": str(error)}
     log.warning(
-        "a message of the queue %(queue)r was not acknowledged, so it will be delivered again:"
-        " %(error)s",
+        "a message from the queue %(queue)r was not acknowledged, so it will be delivered again: "
+        "%(error)s",
         told,
         extra=told,
     )

@@ -34,7 +34,7 @@ class PublisherFace(Generic[A]):
         on_settled: Callable[[bytes, Exception | None], None] | None = None,
     ) -> None:
         if window < 1:
-            raise ValueError(f"a window must have room for at least one message, not {window}")
+            raise ValueError(f"window must be at least 1, not {window}")
         self._channel = channel
         self._routing_key = routing_key
         self._exchange = exchange
@@ -144,7 +144,8 @@ class Pace:
     def __init__(self, rate_per_s: float, burst: int) -> None:
         if rate_per_s <= 0 or burst < 1:
             raise ValueError(
-                "a rate must be above 0 messages a second, and a burst must be at least 1"
+                "the rate must be more than 0 messages per second, and the burst size must be at "
+                "least 1"
             )
         self._interval_s = 1 / rate_per_s
         self._burst = burst

@@ -137,7 +137,7 @@ async def check_quorum(call: Call) -> object:
 async def check_port(call: Call, port: str) -> object:
     """Check that the node listens on a port."""
     if not port.isdecimal():
-        raise bad_request(f"{port!r} is not a port")
+        raise bad_request(f"{port!r} is not a port number")
     addresses = addresses_of(await call.ask(health))
     ports = [int(address.rpartition(":")[2]) for _, address in addresses]
     if int(port) in ports:

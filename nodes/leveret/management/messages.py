@@ -153,7 +153,7 @@ async def show_delayed(call: Call, vhost: str | None = None) -> Shown:
 async def delete_delayed(call: Call, vhost: str, queue: str, sequence: str) -> None:
     """Delete a delayed message before it is due."""
     if not sequence.isdecimal():
-        raise bad_request(f"the message must be given by its sequence number, not by {sequence!r}")
+        raise bad_request(f"expected the sequence number of a message, not {sequence!r}")
     await call.ask(cancel_delayed, vhost=vhost, queue=queue, sequence=int(sequence))
 
 
@@ -171,7 +171,7 @@ async def move(
     """[Move messages](#move-messages) to another queue, in their order."""
     if count is None:
         if sequences is None:
-            raise bad_request("count is missing; set it to the largest number of messages to move")
+            raise bad_request("count is missing; set it to the maximum number of messages to move")
         count = len(sequences)
     return await call.ask(
         move_messages,

@@ -89,7 +89,7 @@ class _Gate:
                 raise CallError(
                     429,
                     "too_many_requests",
-                    f"there were {wrong} wrong passwords: try again in {wait_s:.0f} s",
+                    f"the password was wrong {wrong} times: try again in {wait_s:.0f} s",
                     headers={"retry-after": f"{wait_s:.0f}"},
                 )
             guesser = self._guessers.setdefault(key, _Guesser())
@@ -259,11 +259,17 @@ async def _log_in(sessions: Sessions, request: Request) -> Response:
     with trio.move_on_after(LOGIN_WITHIN_S):
         body = await read_body(request, LOGIN_BYTES_MAX)
     if body is None:
-        raise CallError(408, "timeout", f"the login did not arrive within {LOGIN_WITHIN_S:g} s")
+        raise CallError(
+            408,
+            "timeout",
+            f"the body of the login request did not arrive within {LOGIN_WITHIN_S:g} s",
+        )
     try:
         given = msgspec.json.decode(body, type=_Credentials)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise bad_request(f'a login must be {{"username": …, "password": …}}: {error}') from None
+        raise bad_request(
+            f'the body of a login request must be {{"username": …, "password": …}}: {error}'
+        ) from None
     asker = await sessions.log_in(request, given.username, given.password.encode())
     session = sessions.open(asker)
     answer = _told(asker, session)

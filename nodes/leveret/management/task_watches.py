@@ -240,8 +240,8 @@ class Watches:
                 raise CallError(
                     503,
                     "unavailable",
-                    "too many pages on this node are watching tasks (the limit is "
-                    f"{WATCHES_MAX}); close one",
+                    f"the Tasks page is open in too many browser tabs (the limit is {WATCHES_MAX} "
+                    "for each node); close one of them",
                 )
             watch = self._watches[key] = Watch()
             watch.look()

@@ -144,7 +144,7 @@ class Decoder:
                     if octet < 0x80:
                         break
                 else:
-                    raise malformed("the length of a packet has more than four octets")
+                    raise malformed("the length field of a packet is longer than four octets")
             self._check(first, size)
             stop = begin + size
             if stop > end:
@@ -181,7 +181,7 @@ class Decoder:
         if qos == 3:
             raise malformed("a packet has QoS 3, but the highest QoS is 2")
         if stop - at < 2:
-            raise malformed("a field is longer than its packet")
+            raise malformed("a field extends beyond the end of its packet")
         end = at + 2 + (data[at] << 8 | data[at + 1])
         packet_id = 0
         if qos:
@@ -192,7 +192,7 @@ class Decoder:
                 raise malformed("DUP must not be set with QoS 0")
             body_at = end
         if body_at > stop:
-            raise malformed("a field is longer than its packet")
+            raise malformed("a field extends beyond the end of its packet")
         if qos and not packet_id:
             raise _no_packet_id()
         topic = text_of(data[at + 2 : end])

@@ -119,7 +119,7 @@ class Reader:
         begin = self._at
         end = begin + size
         if end > self._stop:
-            raise malformed("a field is longer than its packet")
+            raise malformed("a field extends beyond the end of its packet")
         self._at = end
         return self._data[begin:end]
 
@@ -135,9 +135,11 @@ class Reader:
             value |= (octet & 0x7F) << shift
             if octet < 0x80:
                 if shift and not octet:
-                    raise malformed("a variable number is longer than necessary")
+                    raise malformed(
+                        "a variable byte integer is encoded with more octets than necessary"
+                    )
                 return value
-        raise malformed("a variable number has more than four octets")
+        raise malformed("a variable byte integer is longer than four octets")
 
     def binary(self) -> bytes:
         """Read octets behind their length."""
@@ -160,7 +162,7 @@ class Reader:
         """Read properties, of which each must be in `allowed`."""
         size = self.variable()
         if size > self.left:
-            raise malformed("the properties are longer than their packet")
+            raise malformed("the properties extend beyond the end of their packet")
         inner = Reader(self._data, self._at, self._at + size)
         self._at += size
         found: Properties = {}
@@ -217,9 +219,9 @@ def text_of(octets: bytes) -> str:
     try:
         text = octets.decode()
     except UnicodeDecodeError:
-        raise malformed("a text in a packet is not UTF-8") from None
+        raise malformed("a string in a packet is not valid UTF-8") from None
     if "\0" in text:
-        raise malformed("a text in a packet contains the character U+0000")
+        raise malformed("a string in a packet contains the character U+0000")
     return text
 
 

@@ -126,7 +126,7 @@ def _check(connect: Connect) -> None:
     if not connect.client_id and not connect.clean and connect.level < V5:
         raise MqttError(
             Reason.CLIENT_IDENTIFIER_NOT_VALID,
-            "a client needs a client identifier if its session should outlive the connection",
+            "a persistent session requires a client identifier",
         )
     if connect.will is not None:
         key_of_topic(connect.will.topic)

@@ -67,7 +67,7 @@ def header_of(
         if len(tail) > HEADER_BYTES_MAX:
             raise MqttError(
                 Reason.PACKET_TOO_LARGE,
-                f"the properties of a message have more than {HEADER_BYTES_MAX} octets",
+                f"the properties of a message are larger than {HEADER_BYTES_MAX} octets",
             )
     else:
         tail = _plain(qos, retain)

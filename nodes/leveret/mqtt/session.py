@@ -304,7 +304,7 @@ class MqttSession:
             encoder.forget_targets()
         if refusals:
             log.warning(
-                "refused subscriptions of a client",
+                "refused some of a client's subscriptions",
                 extra={
                     "connection": self._name,
                     "count": len(refusals),

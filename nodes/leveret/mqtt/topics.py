@@ -32,7 +32,10 @@ def key_of_topic(topic: str) -> str:
     if not topic:
         raise MqttError(Reason.TOPIC_NAME_INVALID, "the topic is empty")
     if "+" in topic or "#" in topic:
-        raise MqttError(Reason.TOPIC_NAME_INVALID, f"the topic '{topic}' has wildcards")
+        raise MqttError(
+            Reason.TOPIC_NAME_INVALID,
+            f"cannot publish to the topic '{topic}', because it contains wildcards",
+        )
     if len(topic.encode()) > TOPIC_OCTETS_MAX:
         raise MqttError(
             Reason.TOPIC_NAME_INVALID, f"the topic is longer than {TOPIC_OCTETS_MAX} octets"
@@ -79,16 +82,24 @@ def parse_filter(topic_filter: str) -> Filter:
     if topic_filter.startswith(SHARED):
         group, _, pattern = topic_filter.removeprefix(SHARED).partition("/")
         if not group or "+" in group or "#" in group:
-            raise _invalid(topic_filter, "the group's name is missing or contains wildcards")
+            raise _invalid(
+                topic_filter,
+                "the group name of the shared subscription is missing or contains wildcards",
+            )
     if not pattern:
-        raise _invalid(topic_filter, "it is empty")
+        raise _invalid(topic_filter, "the filter is empty")
     levels = pattern.split("/")
     if "#" in pattern and (levels[-1] != "#" or pattern.count("#") > 1):
-        raise _invalid(topic_filter, "'#' must be the whole last level")
+        raise _invalid(
+            topic_filter,
+            "the wildcard '#' is allowed only as the last level of a filter, as in 'a/#'",
+        )
     if any("+" in level and level != "+" for level in levels):
-        raise _invalid(topic_filter, "'+' must be a whole level")
+        raise _invalid(
+            topic_filter, "the wildcard '+' must stand alone in its level, as in 'a/+/b'"
+        )
     if len(pattern.encode()) > TOPIC_OCTETS_MAX:
-        raise _invalid(topic_filter[:64], f"it is longer than {TOPIC_OCTETS_MAX} octets")
+        raise _invalid(topic_filter[:64], f"the filter is longer than {TOPIC_OCTETS_MAX} octets")
     return Filter(group, pattern)
 
 

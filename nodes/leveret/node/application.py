@@ -51,7 +51,10 @@ async def _serve_and_rest(
     """Serve and rest in turn until `stop`, shielded from the cancellation that causes it."""
     with trio.CancelScope(shield=True):
         while await _serve(stop, config, on_ready, outside):
-            log.info("the node has stopped; its process waits for `leveret ctl start_app`")
+            log.info(
+                "the node has stopped, but its process keeps running; to start the node again, "
+                "run `leveret ctl start_app`"
+            )
             if not await _rest(stop, config):
                 break
     done.cancel()
@@ -90,8 +93,8 @@ async def _serve(
             nursery.cancel_scope.cancel()
     if scope.cancelled_caught:
         log.warning(
-            "the node did not stop in time, so it was ended at once; confirmed messages are "
-            "safe on disk",
+            "the node did not stop in time, so it was forced to stop; confirmed messages are safe "
+            "on disk",
             extra={"within_s": config.node.stop_timeout_s},
         )
     return is_stopped_by_operator and not stop.is_set()

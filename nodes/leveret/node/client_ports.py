@@ -194,8 +194,8 @@ def _connections_max(config: NodeConfig, outside: Outside) -> int:
     room = outside.make_room(wanted)
     if room < wanted:
         log.warning(
-            "the operating system allows too few open files for limits.connections, so fewer"
-            " clients can connect",
+            "the operating system's limit on open files is too low, so the node accepts fewer "
+            "clients than limits.connections allows",
             extra={
                 "connections": room,
                 "configured": wanted,

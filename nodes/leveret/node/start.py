@@ -193,8 +193,8 @@ def _wanted(definitions: Definitions, start: Start) -> deque[Wanted]:
             mistakes.append(str(error))
     if mistakes:
         log.error(
-            "some definitions in the file node.definitions were not imported, because they are "
-            "invalid; correct them",
+            "some definitions were not imported, because they are invalid; correct them in the "
+            "definitions file (setting node.definitions)",
             extra={"what": named(mistakes)},
         )
     return wanted
@@ -220,7 +220,8 @@ async def _merge(catalog: Catalog, wanted: deque[Wanted]) -> None:
             wanted.popleft()
     if refusals:
         log.error(
-            "the cluster refused some definitions of the file node.definitions; correct them",
+            "some definitions were not imported, because the cluster refused them; correct them "
+            "in the definitions file (setting node.definitions)",
             extra={"what": named(refusals)},
         )
 

@@ -123,7 +123,7 @@ class Run:
         try:
             with self._preparing:
                 return await self._run()
-            raise PerfError(Kind.STOPPED, "the run was stopped before it had started to measure")
+            raise PerfError(Kind.STOPPED, "the run was stopped before the measurement began")
         except (ClientError, BaseExceptionGroup) as error:
             first: BaseException = error
             while isinstance(first, BaseExceptionGroup):

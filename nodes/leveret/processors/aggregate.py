@@ -150,8 +150,8 @@ class AggregateActor(ProcessorActor):
                 plan = msgspec.json.decode(Record(octets).body, type=list[Planned])
             except msgspec.DecodeError:
                 log.warning(
-                    "could not read which messages a processor had already joined, so it may "
-                    "join some of them again",
+                    "a processor could not read its record of the messages that it has already "
+                    "combined, so it may combine some of them again",
                     extra=place.told,
                 )
                 return
@@ -392,7 +392,9 @@ def _as_json(part: Taken) -> bytes:
     if is_json(body) and not body.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
         return body
     if (text := text_of(body)) is None and part.body is None:
-        raise ProcessingFailed("a message is neither JSON nor text")
+        raise ProcessingFailed(
+            "cannot add the message to a JSON array, because its body is neither JSON nor text"
+        )
     return encoded(part.body if part.body is not None else text)
 
 

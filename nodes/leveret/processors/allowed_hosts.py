@@ -115,8 +115,8 @@ def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]
     ]
     if not good:
         raise HostRefused(
-            f"{host} has the address {', '.join(found) or '(none)'}, which is not public: to"
-            " allow it, add this address to processors.web_hosts"
+            f"{host} has the address {', '.join(found) or '(none)'}, which is not public: to "
+            "allow calls to this host, add its address to processors.web_hosts"
         )
     return good
 

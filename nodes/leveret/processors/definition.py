@@ -96,21 +96,20 @@ class Definition(
         """
         if (self.src_queue is None) == (self.src_exchange is None):
             raise DefinitionError(
-                "a processor must take messages from one place: set either src-queue or "
-                "src-exchange"
+                "a processor needs exactly one source: set either src-queue or src-exchange"
             )
         if self.src_exchange is None and self.src_exchange_key is not None:
             raise DefinitionError("src-exchange-key works only together with src-exchange")
         if self.dest_queue is not None and self.dest_exchange is not None:
             raise DefinitionError(
-                "a processor must publish to one place: set either dest-queue or "
+                "a processor can have only one destination: set either dest-queue or "
                 "dest-exchange, not both"
             )
         if self.dest_exchange is None and self.dest_exchange_key is not None:
             raise DefinitionError("dest-exchange-key works only together with dest-exchange")
         if self.needs_destination and self.dest_queue is None and self.dest_exchange is None:
             raise DefinitionError(
-                "a processor of this type must publish somewhere: set dest-queue or dest-exchange"
+                "a processor of this type needs a destination: set dest-queue or dest-exchange"
             )
         if self.src_queue is not None and self.src_queue in {self.dest_queue, self.failed_queue}:
             raise DefinitionError(
@@ -174,7 +173,8 @@ class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
         for text in (self.by, self.number, self.total):
             if Expression(text).growth > KEY_GROWTH_MAX:
                 raise DefinitionError(
-                    f"the expression {text!r} is too slow, because it has to run for each part"
+                    f"the expression {text!r} is too slow for an aggregate, which has to evaluate "
+                    "it for every part; use a simpler expression"
                 )
         if self.src_queue is not None and self.src_queue == self.incomplete_queue:
             raise DefinitionError(
@@ -246,7 +246,10 @@ class WebHook(Web, frozen=True, kw_only=True, tag="web-hook"):
         """See `Definition`."""
         super().check()
         if self.dest_queue is not None or self.dest_exchange is not None:
-            raise DefinitionError("a web hook cannot publish anything: use a web-call for that")
+            raise DefinitionError(
+                "a web hook cannot have a destination: to publish the service's answers, use the "
+                "type web-call"
+            )
         if self.secret is not None:
             key_of(self.secret)
 
@@ -308,8 +311,8 @@ def key_of(secret: str) -> bytes:
         key = b""
     if not secret.startswith("whsec_") or not 24 <= len(key) <= 64:
         raise DefinitionError(
-            'a secret must be "whsec_" and 24 to 64 octets in base64: make one with echo '
-            '"whsec_$(openssl rand -base64 32)"'
+            'a secret must consist of "whsec_" followed by 24 to 64 octets in base64. To create '
+            'one, run: echo "whsec_$(openssl rand -base64 32)"'
         )
     return key
 
@@ -346,7 +349,8 @@ def check_name(name: str) -> None:
     """
     if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
         raise DefinitionError(
-            "a processor's name must have 1 to 238 octets, because its queues are named after it"
+            "a processor's name must be 1 to 238 octets long, because it becomes part of the "
+            "names of queues"
         )
 
 

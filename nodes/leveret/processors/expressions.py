@@ -139,7 +139,10 @@ class Template:
             value = part.of(message, size_bytes)
             if value is None or isinstance(value, list | dict):
                 found = "null" if value is None else "a list or an object"
-                raise ExpressionError(f"the value of {{{part.text}}} in this message is {found}")
+                raise ExpressionError(
+                    f"the value of {{{part.text}}} in this message is {found}, which cannot be "
+                    "inserted into a template"
+                )
             texts.append(quote(value if isinstance(value, str) else json.dumps(value)))
         return "".join(texts)
 
@@ -201,7 +204,7 @@ def _growth(node: dict[str, Any]) -> int:
         ExpressionError: it uses a function that there is not.
     """
     if node["type"] == "function_expression" and node["value"] not in _Bounded.FUNCTION_TABLE:
-        raise ExpressionError(f"expressions have no function {node['value']}()")
+        raise ExpressionError(f"the expression calls the unknown function {node['value']}()")
     children = [_growth(child) for child in node["children"] if isinstance(child, dict)]
     match node["type"]:
         case "literal":

@@ -316,7 +316,9 @@ class Calling:
                 ) as response:
                     answer = await self._answer(response)
         except trio.TooSlowError:
-            raise CallFailed(f"no answer within {self._definition.timeout_s:g} s") from None
+            raise CallFailed(
+                f"the web service did not answer within {self._definition.timeout_s:g} s"
+            ) from None
         except http.LocalProtocolError:
             raise ProcessingFailed(NOT_HTTP) from None
         except (
@@ -327,7 +329,7 @@ class Calling:
         ) as error:
             raise CallFailed(f"{type(error).__name__}: {error}".rstrip(": ")) from None
         if answer.status in AGAIN:
-            raise CallFailed(f"the answer has the status {answer.status}", answer)
+            raise CallFailed(f"the web service answered with the status {answer.status}", answer)
         return answer
 
     async def _answer(self, response: http.Response) -> Answer:
@@ -345,12 +347,15 @@ class Calling:
             if isinstance(self._definition, WebHook) and len(body) > BEGINNING:
                 break  # what it says is nobody's matter
             if len(body) > ANSWER_BYTES_MAX:
-                raise CallFailed(f"the answer has more than {ANSWER_BYTES_MAX} bytes")
+                raise CallFailed(
+                    f"the web service's answer is larger than {ANSWER_BYTES_MAX} bytes"
+                )
         answer = Answer(response.status, kind, body, float(after) if after.isdigit() else 0.0)
         is_good = 200 <= answer.status < 300 and isinstance(self._definition, WebCall)
         if is_good and kind_of(kind) == JSON and not is_json(body):
             raise CallFailed(
-                "the answer should be JSON according to its content type, but is not", answer
+                "the web service's answer has the content type of JSON, but is not valid JSON",
+                answer,
             )
         return answer
 
@@ -398,9 +403,7 @@ def _chosen(
         return chooser.of(message, size_bytes)
     except ExpressionError:
         if chooser.has_literal:
-            raise ProcessingFailed(
-                f"{what} cannot be created, because its expression does not work with this message"
-            ) from None
+            raise ProcessingFailed(f"the expression for {what} failed on this message") from None
         raise
 
 
@@ -412,7 +415,7 @@ def _header_text(name: str, text: str) -> str:
     """
     if any(ord(one) > 255 for one in text) or not HEADER_TEXT.fullmatch(text.encode("latin-1")):
         raise ProcessingFailed(
-            f"request header {name!r} has a character that HTTP does not allow there"
+            f"request header {name!r} contains a character that is not allowed in HTTP headers"
         )
     return text
 
@@ -424,5 +427,8 @@ def _quoted(text: str) -> str:
         ProcessingFailed: it would lead upwards.
     """
     if text in {".", ".."}:
-        raise ProcessingFailed(f"the value {text!r} would change the path of the URL")
+        raise ProcessingFailed(
+            f"the value {text!r} cannot be inserted into the URL, because it would change the "
+            "URL's path"
+        )
     return quote(text, safe="")

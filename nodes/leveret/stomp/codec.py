@@ -103,7 +103,7 @@ class Decoder:
             if blank is None:
                 if len(data) - at >= HEAD_BYTES_MAX:
                     raise malformed(
-                        f"the headers of a frame have more than {HEAD_BYTES_MAX} octets\n"
+                        f"the headers of a frame are larger than {HEAD_BYTES_MAX} octets\n"
                     )
                 if b"\0" in data[at:]:
                     raise malformed("a frame has no blank line after its headers\n")
@@ -136,7 +136,7 @@ class Decoder:
             self._awaited = b"\0"
             return None if end < 0 else end
         if size < 0:
-            raise malformed(f"header 'content-length' is {size}\n")
+            raise malformed(f"header 'content-length' must not be negative, but is {size}\n")
         if size > size_max:
             raise _too_large(str(size), size_max)
         end = body_at + size
@@ -144,7 +144,10 @@ class Decoder:
             self._needed = size + 1
             return None
         if data[end]:
-            raise malformed(f"no NUL follows a body of content-length {size}\n")
+            raise malformed(
+                "the frame does not end with a NUL octet after its body (content-length is "
+                f"{size})\n"
+            )
         return end
 
     def _head(self, head: bytes, size_bytes: int) -> Frame:

@@ -39,7 +39,7 @@ class Frame:
             return None
         text = text.strip()
         if not is_number(text.removeprefix("-")):
-            raise unreadable(name, text, "a whole number")
+            raise unreadable(f"header '{name}' must be a whole number", text)
         return int(text)
 
     def flag(self, name: str) -> bool | None:
@@ -53,7 +53,7 @@ class Frame:
             return None
         value = _FLAGS.get(text.strip().lower())
         if value is None:
-            raise unreadable(name, text, "true or false")
+            raise unreadable(f"header '{name}' must be true or false", text)
         return value
 
 
@@ -89,9 +89,9 @@ def malformed(detail: str) -> StompError:
     return StompError("Malformed frame", detail)
 
 
-def unreadable(name: str, text: str, wanted: str) -> StompError:
-    """Return what a client hears of a header whose value means nothing."""
-    return StompError("Processing error", f"header '{name}' must be {wanted}, not '{text[:100]}'\n")
+def unreadable(rule: str, text: str) -> StompError:
+    """Return the error for a header whose value `text` breaks `rule`."""
+    return StompError("Processing error", f"{rule}, not '{text[:100]}'\n")
 
 
 def error_of(error: Exception) -> StompError:

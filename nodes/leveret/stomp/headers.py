@@ -84,7 +84,10 @@ def _tail(items: tuple[tuple[str, str], ...]) -> bytes:
     except ValueError as error:
         raise StompError("Processing error", f"{error}\n") from None
     if len(tail) > HEADER_BYTES_MAX:
-        raise StompError("Processing error", f"headers are above {HEADER_BYTES_MAX} octets\n")
+        raise StompError(
+            "Processing error",
+            f"the headers of the message are larger than {HEADER_BYTES_MAX} octets\n",
+        )
     return tail
 
 

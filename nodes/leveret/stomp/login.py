@@ -112,10 +112,10 @@ def beats_of(connect: Frame) -> tuple[int, int]:
     match [part.strip() for part in text.split(",")]:
         case [says, hears] if is_number(says) and is_number(hears):
             return _whole_s(int(hears)), _whole_s(int(says) + 999 * (int(says) > 1000))
-    raise unreadable("heart-beat", text, "two numbers of milliseconds")
+    raise unreadable("header 'heart-beat' must be two numbers of milliseconds", text)
 
 
 def _whole_s(time_ms: int) -> int:
     if time_ms > BEAT_MS_MAX:
-        raise unreadable("heart-beat", str(time_ms), f"at most {BEAT_MS_MAX}")
+        raise unreadable(f"header 'heart-beat' must be at most {BEAT_MS_MAX}", str(time_ms))
     return max(time_ms // 1000, 1) if time_ms else 0

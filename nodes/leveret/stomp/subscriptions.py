@@ -146,7 +146,9 @@ def _offset(text: str) -> Value:
         return Long(number)
     if kind == "timestamp" and is_number(number):
         return Timestamp(number)
-    raise unreadable(OFFSET, text, "first, last, next, offset=NUMBER or timestamp=SECONDS")
+    raise unreadable(
+        f"header '{OFFSET}' must be first, last, next, offset=NUMBER or timestamp=SECONDS", text
+    )
 
 
 class Subscriptions:
@@ -236,10 +238,10 @@ class Subscriptions:
             )
         mode = frame.headers.get("ack", "auto")
         if mode not in ACK_MODES:
-            raise unreadable("ack", mode, f"one of {', '.join(ACK_MODES)}")
+            raise unreadable(f"header 'ack' must be one of {', '.join(ACK_MODES)}", mode)
         prefetch = frame.number("prefetch-count") or 0
         if prefetch < 0:
-            raise unreadable("prefetch-count", str(prefetch), "0 or more")
+            raise unreadable("header 'prefetch-count' must be 0 or more", str(prefetch))
         arguments = _consumer_arguments(frame)
         channel, name = self._channel(), destination.key
         is_own = destination.kind in {"exchange", "topic"}

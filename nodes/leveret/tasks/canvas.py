@@ -91,7 +91,10 @@ class _Several(Signature):
 
     @property
     def type(self) -> Task[..., Any, Any]:
-        raise ImproperlyConfigured(f"{self.task} has no type, because it consists of several tasks")
+        raise ImproperlyConfigured(
+            "the attribute 'type' exists only for the signature of a single task, not for "
+            f"{self.task}"
+        )
 
 
 class chain(_Several):  # noqa: N801 - Celery's name

@@ -51,7 +51,13 @@ class Source:
             name = self._setting(word)
             known = self._names.get(name)
             if known is not None and self._read(known) != self._read(word):
-                log.warning("%s and %s are the same setting: %s is used", known, word, known)
+                log.warning(
+                    "%s and %s are two names for the same setting, but have different values: "
+                    "using %s",
+                    known,
+                    word,
+                    known,
+                )
             self._names.setdefault(name, word)
         for word, meant in self._unknown.items():
             if meant not in self._names:

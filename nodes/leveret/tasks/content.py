@@ -100,8 +100,8 @@ def plain(value: object) -> object:
         kind, told = marker, write(value)
     else:
         raise TypeError(
-            f"{type(value).__name__} cannot be written as JSON: pass plain values (numbers,"
-            " texts, lists, dictionaries, times), or choose another serializer"
+            f"{type(value).__name__} cannot be written as JSON: pass plain values (numbers, "
+            "strings, lists, dictionaries, times), or choose another serializer"
         )
     return {"__type__": kind, "__value__": told}
 

@@ -76,7 +76,10 @@ class crontab_parser:  # noqa: N801 - Celery's name
     def _part(self, part: str) -> list[int]:
         match = _PART.fullmatch(part)
         if match is None:
-            raise ParseException(f"{part!r} is not like '*', '*/5', '3', '1-5' or '1-5/2'")
+            raise ParseException(
+                f"{part!r} is not a valid part of a crontab; write something like '*', '*/5', "
+                "'3', '1-5' or '1-5/2'"
+            )
         low, high, step = match.groups()
         every = list(range(self.min_, self.min_ + self.max_))
         if low is not None:
@@ -88,7 +91,7 @@ class crontab_parser:  # noqa: N801 - Celery's name
             else:
                 every = every[begin - self.min_ : end - self.min_ + 1]
         if step and not int(step):
-            raise ParseException(f"{part!r} has a step of 0")
+            raise ParseException(f"{part!r} is invalid, because the step after '/' must not be 0")
         return every[:: int(step or 1)]
 
     def _number(self, text: str) -> int:
@@ -123,6 +126,6 @@ def numbers(written: Field, first: int, last: int, what: str) -> set[int]:
         found = {0 if one == 7 else one for one in found}
     if not found or not found <= set(range(first, last + 1)):
         raise ParseException(
-            f"crontab({what}={written!r}): it must be a number from {first} to {last}"
+            f"crontab({what}={written!r}): the value must be a number from {first} to {last}"
         )
     return found

@@ -31,8 +31,8 @@ def find_app(name: str | None) -> App:
     name = name or os.environ.get(ENVIRONMENT)
     if not name:
         raise ImproperlyConfigured(
-            "the app is missing: give its module, such as -A proj for proj.py or proj/celery.py"
-            " with `app = …`"
+            "no app was given: name the app's module with -A. For example, use -A proj if `app = "
+            "…` is in proj.py or proj/celery.py"
         )
     if os.getcwd() not in sys.path:  # noqa: PTH109 - a text, as the path has
         sys.path.insert(0, os.getcwd())  # noqa: PTH109 - likewise

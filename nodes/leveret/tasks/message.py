@@ -215,7 +215,7 @@ class Request:
         if name in _OTHER_NAMES:
             return getattr(self, _OTHER_NAMES[name])
         if name.startswith("__") or name not in headers:
-            raise AttributeError(f"a task's request has neither attribute nor header {name!r}")
+            raise AttributeError(f"the task's request has no attribute or header named {name!r}")
         return headers[name]
 
     def get(self, name: str, default: object = None) -> Any:
@@ -351,7 +351,7 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
     args, kwargs = told[0], told[1]
     embed = (told[2] if len(told) == 3 else None) or {}
     if not isinstance(args, list | tuple) or not isinstance(kwargs, dict):
-        raise InvalidTaskError("the arguments of a task must be a list and a dictionary")
+        raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     if not isinstance(embed, dict):
         raise InvalidTaskError("the third part of a task's body must be a dictionary")
     request = Request(
@@ -388,10 +388,10 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
 def _protocol_1(properties: Properties, told: object) -> Request:
     """A message of Celery before 4: all of it is in the body."""
     if not isinstance(told, dict) or "task" not in told or "id" not in told:
-        raise InvalidTaskError("the name of the task is missing in the message")
+        raise InvalidTaskError("the message does not contain the name of a task")
     args, kwargs = told.get("args") or [], told.get("kwargs") or {}
     if not isinstance(args, list | tuple) or not isinstance(kwargs, dict):
-        raise InvalidTaskError("the arguments of a task must be a list and a dictionary")
+        raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     request = Request(
         task=str(told["task"]),
         id=str(told["id"]),
@@ -456,7 +456,8 @@ def moment(name: str, said: Any, now: datetime) -> datetime | None:
         return in_utc(said if isinstance(said, datetime) else _read(said, now))
     except (TypeError, ValueError, OverflowError):
         raise ValueError(
-            f"{name} must be seconds from now, or a time such as 2030-01-01T12:00, not {said!r}"
+            f"{name} must be a number of seconds from now, or a time such as 2030-01-01T12:00, "
+            f"not {said!r}"
         ) from None
 
 
@@ -477,7 +478,7 @@ def _time(told: object, name: str) -> datetime | None:
     try:
         found = told if isinstance(told, datetime) else datetime.fromisoformat(str(told))
     except ValueError:
-        raise InvalidTaskError(f"{name} is not a time: {told!r}") from None
+        raise InvalidTaskError(f"{name} is not a valid date and time: {told!r}") from None
     return cast("datetime", Moment(_told(found)))
 
 

@@ -87,7 +87,8 @@ def send(app: Caller, text: str) -> str | None:
             app.keep_result(str(call.id), told(error), states.REVOKED)
     except Exception as error:
         log.exception(
-            "could not send a call from the outbox; it stays there, together with the error"
+            "could not send a task from the outbox; the task stays in the outbox, and the error "
+            "is stored with it"
         )
         return repr(error)
     return None
@@ -139,5 +140,5 @@ class Relay:
                 while not self._is_over and self._send_one():
                     pass
             except Exception as error:  # noqa: BLE001 - the broker or the database; both come back
-                log.warning("the outbox could not send and will try again: %s", error)
+                log.warning("could not send the tasks in the outbox; trying again later: %s", error)
                 wait_s = AGAIN_S

@@ -233,8 +233,8 @@ class AsyncResult(ResultBase, Generic[T]):
             self.app.look_up(self.id, float("inf") if timeout is None else timeout)
             if self.app.replies.has_dropped(self.id) and self.app.reply_to() != STREAM:
                 raise BackendGetMetaError(
-                    f"the result of task {self.id} is lost, as this broker does not store results:"
-                    " keep the object that the call returned until you have read its result"
+                    f"the result of task {self.id} is lost. This broker does not store results, "
+                    "so keep a task's AsyncResult object for as long as you need the result"
                 )
             left = None if timeout is None else max(timeout - (time.monotonic() - begun), 0)
             meta = future.result(left)
@@ -273,7 +273,7 @@ class AsyncResult(ResultBase, Generic[T]):
     def _check_comes(self) -> None:
         if not self.app.has_results:
             raise ImproperlyConfigured(
-                "this app keeps no results: create it with backend='rpc://', or set result_backend"
+                "this app stores no results: create it with backend='rpc://', or set result_backend"
             )
 
     def _outcome(self, meta: Meta, *, propagate: bool) -> T:
@@ -332,7 +332,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
         def call(done: Future[Meta]) -> None:
             if done.exception() is not None:
-                log.warning("the callback of task %s does not run: %s", self.id, done.exception())
+                log.warning("the callback of task %s will not run: %s", self.id, done.exception())
                 return
             # What tells us of results must not wait, and a callback may.
             threading.Thread(target=callback, args=(self,), name="leveret.tasks callback").start()

@@ -463,15 +463,15 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
         zone = None if written._zone is None else str(written._zone)
         if zone is not None and zone not in available_timezones():
             raise ImproperlyConfigured(
-                f"crontab: the time zone {zone} has no name: use one such as"
-                " ZoneInfo('Europe/Berlin')"
+                f"crontab: the time zone {zone} has no name: use a named time zone such as "
+                "ZoneInfo('Europe/Berlin')"
             )
         return {"crontab": fields, "tz": zone}
     if isinstance(written, solar):
         return {"solar": [written.event, written.lat, written.lon]}
     raise ImproperlyConfigured(
-        f"other programs cannot read the schedule {written!r}: put it into beat_schedule, or use "
-        "a number of seconds, crontab(…) or solar(…)"
+        f"the schedule {written!r} cannot be sent to the scheduler: define it in beat_schedule "
+        "instead, or use a number of seconds, crontab(…) or solar(…)"
     )
 
 

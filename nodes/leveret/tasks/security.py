@@ -134,7 +134,9 @@ def set_up(
     }
     missing = [name for name, place in places.items() if not place]
     if missing:
-        raise ImproperlyConfigured(f"setup_security needs files: set {', '.join(missing)}")
+        raise ImproperlyConfigured(
+            f"setup_security needs key and certificate files: set {', '.join(missing)}"
+        )
     name = str(digest or conf.security_digest).strip().upper()
     algorithm = getattr(hashes, name, None)
     if not isinstance(algorithm, type) or not issubclass(algorithm, hashes.HashAlgorithm):
@@ -156,8 +158,9 @@ def set_up(
         conf.result_serializer = NAME  # callers read nothing else, either
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
-            "nobody could read the results: set result_serializer='auth', or allow "
-            f"{conf.result_serializer!r} in result_accept_content"
+            "with these settings, the app would refuse its own results: set "
+            f"result_serializer='auth', or allow {conf.result_serializer!r} in "
+            "result_accept_content"
         )
 
 

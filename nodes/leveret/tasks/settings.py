@@ -27,7 +27,7 @@ def truth(value: object) -> bool:
             return True
         if word in {"false", "no", "off", "0", ""}:
             return False
-        raise ValueError("write True or False")
+        raise ValueError("the value must be True or False")
     return bool(value)
 
 

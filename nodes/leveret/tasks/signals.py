@@ -142,7 +142,10 @@ class Signal:
             except (Exception, SystemExit) as error:
                 if self._may_exit and isinstance(error, SystemExit):
                     log.error(  # noqa: TRY400
-                        "a handler of the signal %s stopped the start: %r", self.name, handler
+                        "a handler of the signal %s raised SystemExit, which cancels the "
+                        "start-up; the handler is %r",
+                        self.name,
+                        handler,
                     )
                     raise
                 log.exception(

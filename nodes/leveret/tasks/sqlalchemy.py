@@ -117,8 +117,8 @@ class Outbox:
         """Send what earlier processes have left, and from now on what there is."""
         if self.engine is None:
             raise ImproperlyConfigured(
-                "the outbox does not know where its table is: use Outbox(app, metadata,"
-                " engine=engine)"
+                "the outbox does not know which database to use: create it with Outbox(app, "
+                "metadata, engine=engine)"
             )
         self._relay.wake()
 

@@ -37,8 +37,9 @@ def check_may_wait(*, is_forbidden: bool) -> None:
     """
     if is_forbidden and within_task.get():
         raise RuntimeError(
-            "Never call result.get() within a task: it may wait for a worker that waits for it. "
-            "Link the tasks (chain, chord), or use `with allow_join_result():`"
+            "Never call result.get() within a task: this can cause a deadlock if no worker is "
+            "free to run the other task. Connect the tasks with a chain or chord instead, or use "
+            "`with allow_join_result():`"
         )
 
 

@@ -283,7 +283,7 @@ def _host_and_port(address: object) -> Address:
         case (str(host), int(port), *_):
             return host, port
         case _:
-            raise ValueError(f"{address!r} is not a host and a port")
+            raise ValueError(f"{address!r} is not an address of the form (host, port)")
 
 
 def _error(number: int) -> OSError:

@@ -102,7 +102,7 @@ def test_several_names_are_joined() -> None:
 def test_a_certificate_without_a_common_name_names_nobody() -> None:
     with pytest.raises(
         LoginRefused,
-        match="contains no common name",
+        match="has no common name",
     ):
         user_of(certificate([(O, "Hares")]), FROM_CN)
 
@@ -141,15 +141,15 @@ def test_a_certificate_without_such_an_alternative_name_names_nobody(
     with pytest.raises(
         LoginRefused,
         match=(
-            r"the client's certificate does not contain the alternative name that should be the "
-            r"user's name; see amqp\.tls_login_san_type and amqp\.tls_login_san_index"
+            r"because the certificate has no matching alternative name; "
+            r"see amqp\.tls_login_san_type and amqp\.tls_login_san_index"
         ),
     ):
         user_of(shown, LoginFrom(SUBJECT_ALTERNATIVE_NAME, "dns", 1))
 
 
 def test_no_certificate_and_an_unreadable_one_are_refused() -> None:
-    with pytest.raises(LoginRefused, match="the client showed no TLS certificate"):
+    with pytest.raises(LoginRefused, match="the client did not present a TLS certificate"):
         user_of(None, DN)
     with pytest.raises(LoginRefused, match="cannot be read"):
         user_of(b"\x30\x00", DN)

@@ -87,7 +87,7 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
         )
     if (log.term_at(index - 1), log.term_at(index)) != (snapshot.previous_term, snapshot.term):
         raise BadSnapshot(
-            f"log entry {index} differs from the entry at which the snapshot was taken"
+            f"log entry {index} does not match the snapshot, which was taken at this index"
         )
 
 

@@ -156,7 +156,8 @@ class Leadership:
         if relief is not None and self._groups[relief[0]].transfer(relief[1]):
             self._relieved_s = now_s
             log.info(
-                "this node is busy, so it makes another node the leader of a Raft group",
+                "this node is busy, so it is handing over the leadership of a Raft group to "
+                "another node",
                 extra={"group": relief[0], "to": relief[1], "load": int(load)},
             )
 

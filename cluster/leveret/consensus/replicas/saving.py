@@ -45,7 +45,8 @@ class Store:
             await self._snapshots.leave(self._log.number, index)
         except OSError:
             log.exception(
-                "this node should leave a Raft group, but cannot write to its disk; trying again",
+                "this node could not leave a Raft group, because writing to the disk failed; "
+                "trying again",
                 extra={"group": self._log.number},
             )
             await trio.sleep(SAVE_AGAIN_S)

@@ -202,7 +202,7 @@ class Install:
             self._kept_at = self._durability.appended
             log.info(
                 "received the snapshot of a Raft group from another node; now fetching the "
-                "messages that belong to it",
+                "messages that the snapshot refers to",
                 extra={"index": mark.index, "bytes": self._size, "entries": len(self._missing)},
             )
 
@@ -314,7 +314,7 @@ class Installing:
             return None  # appends have come meanwhile
         self.give_up()
         log.info(
-            "this node now uses the snapshot of a Raft group that it received from another node",
+            "installed the snapshot that another node sent for a Raft group",
             extra={"group": self._log.number, "index": mark.index},
         )
         return mark, manifest, len(install.state)
@@ -325,8 +325,8 @@ class Installing:
         if index is None:
             return False
         log.info(
-            "stopped fetching the snapshot of a Raft group, because this node has received all "
-            "missing log entries without it",
+            "stopped fetching the snapshot of a Raft group, because this node has caught up from "
+            "the log in the meantime",
             extra={"group": self._log.number},
         )
         self.give_up()
@@ -353,7 +353,8 @@ def finish_install(group_log: GroupLog, snapshot: Snapshot) -> None:
     index = snapshot.index
     if index > group_log.last_index and index in group_log and index - 1 in group_log:
         log.info(
-            "after a crash, finished the change to a newer snapshot of a Raft group",
+            "a crash had interrupted the installation of a Raft group's snapshot; the "
+            "installation is now complete",
             extra={"group": snapshot.group, "index": index},
         )
         begin_log_anew(group_log, SnapshotMark(index, snapshot.term, snapshot.prev_term))

@@ -56,8 +56,8 @@ class Announcer:
             if not self._is_losing:
                 self._is_losing = True
                 log.warning(
-                    "dropping events and traces that the broker publishes, because the queues "
-                    "that should get them are too slow",
+                    "dropping some of the broker's events and traces, because the queues that "
+                    "receive them are too slow",
                     extra={"vhost": vhost, "exchange": exchange},
                 )
             return

@@ -79,7 +79,7 @@ def user_of(certificate: bytes | None, login_from: LoginFrom) -> str:
         LoginRefused: there is no certificate, or no such name in it; the text is for the log.
     """
     if certificate is None:
-        raise LoginRefused("the client showed no TLS certificate")
+        raise LoginRefused("the client did not present a TLS certificate")
     try:
         found = x509.load_der_x509_certificate(certificate)
         if login_from.source == SUBJECT_ALTERNATIVE_NAME:
@@ -92,7 +92,8 @@ def user_of(certificate: bytes | None, login_from: LoginFrom) -> str:
     names = subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     if not names:
         raise LoginRefused(
-            "the client's certificate contains no common name, which should be the user's name"
+            "cannot take the user name from the client's certificate, because the certificate has "
+            "no common name"
         )
     return ",".join(str(name.value) for name in names)
 
@@ -104,8 +105,9 @@ def _alternative_name(certificate: x509.Certificate, login_from: LoginFrom) -> s
         return str(of_type[login_from.san_index])
     except (x509.ExtensionNotFound, IndexError):
         raise LoginRefused(
-            "the client's certificate does not contain the alternative name that should be the "
-            "user's name; see amqp.tls_login_san_type and amqp.tls_login_san_index"
+            "cannot take the user name from the client's certificate, because the certificate has "
+            "no matching alternative name; see amqp.tls_login_san_type and "
+            "amqp.tls_login_san_index"
         ) from None
 
 

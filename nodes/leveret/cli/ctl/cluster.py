@@ -122,7 +122,7 @@ def _rebalance(
     if reply.failed:
         first = reply.failed[0]
         raise NotDone(
-            f"{len(reply.failed)} groups did not get another leader, for example group "
+            f"{len(reply.failed)} groups could not change their leader, for example group "
             f"{first.group}: {first.text}. Try again"
         )
 
@@ -308,9 +308,9 @@ async def _wait_until_gone(folder: Path, removed: Removed, *, is_quiet: bool) ->
             say(f"{removed.name} has left all groups")
         return
     raise NotDone(
-        f"{removed.name} was removed, but is still a member of groups "
-        f"{' '.join(map(str, said))} after {GONE_WITHIN_S:g} s. The cluster continues to "
-        "remove it there; see `leveret ctl cluster status`"
+        f"{removed.name} was removed, but is still a member of groups {' '.join(map(str, said))} "
+        f"after {GONE_WITHIN_S:g} s. The cluster keeps trying to remove it from these groups; see "
+        "`leveret ctl cluster status`"
     )
 
 

@@ -53,7 +53,9 @@ def _given(words: tuple[str, ...]) -> str:
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
     if (watermark.fraction is None) != is_absolute:
-        raise click.BadParameter("give a fraction from 0 to 1, or `absolute` and a size")
+        raise click.BadParameter(
+            "give either a fraction from 0 to 1, or the word `absolute` followed by a size"
+        )
     return text
 
 

@@ -82,7 +82,7 @@ def _cancel_delayed(
     *, target: Target, vhost: str, is_all: bool, queue: str, sequence: int | None
 ) -> None:
     if is_all == (sequence is not None):
-        raise click.UsageError("give a SEQUENCE, or --all")
+        raise click.UsageError("give either the SEQUENCE number of one message, or --all")
     reply = target.do(cancel_delayed, vhost=vhost, queue=queue, sequence=sequence)
     target.say(reply, f'{reply.messages} delayed messages of queue "{queue}" were deleted')
 

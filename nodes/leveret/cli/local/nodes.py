@@ -88,13 +88,14 @@ def prepare_folder(folder: Path, *, nodes: int, base_port: int, is_fresh: bool) 
         found = len(set(re.findall(r'"(\d+)@', path.read_text(errors="replace"))))
         if found != nodes:
             raise BadConfiguration(
-                f"{folder} contains the data of a cluster of {found} nodes; use --nodes {found},"
-                " another --data-dir, or --fresh, which deletes this data"
+                f"{folder} contains the data of a cluster of {found} nodes; use --nodes {found} "
+                "to start that cluster, or choose another --data-dir. To delete the old data, use "
+                "--fresh"
             )
     elif any(folder.glob("node-*")):
         raise BadConfiguration(
-            f"{folder} contains nodes, but {CLUSTER_FILE} of `leveret cluster` is missing; choose"
-            " another --data-dir"
+            f"{folder} contains the data of nodes that `leveret cluster` did not create (the file "
+            f"{CLUSTER_FILE} is missing); choose another --data-dir"
         )
     if not (folder / TOKEN_FILE).exists():
         write_private(folder / TOKEN_FILE, new_token().hex().encode() + b"\n")
@@ -152,12 +153,11 @@ def check_ports(base_port: int, nodes: int) -> None:
         if number is None:
             continue
         purpose = ("", " for the other nodes", " for its management")[place // nodes]
-        whose = f"node-{place % nodes + 1}{purpose}"
         other = free_port(base_port, step=PORT_STEP, needs=needs)
         raise PortUnusable(
-            f"{address}, which {whose} needs, cannot be used: {os.strerror(number)}. Stop what"
-            " listens there (RabbitMQ, or a cluster in another terminal?), or take other ports:"
-            f" leveret cluster --port {other}"
+            f"node-{place % nodes + 1} cannot use {address}{purpose}: {os.strerror(number)}. Stop "
+            "the program that listens there (perhaps RabbitMQ, or a cluster in another terminal), "
+            f"or choose other ports: leveret cluster --port {other}"
         )
 
 
@@ -285,8 +285,8 @@ class LocalCluster:
                 for node in nodes:
                     if node.state is State.DOWN and not self._restarts:
                         raise InternalFailure(
-                            f"{node.name} ended while it was starting ({node.ending}); the end of"
-                            f" {node.log}:\n{node.log_tail()}"
+                            f"{node.name} exited while it was starting ({node.ending}); the last "
+                            f"lines of {node.log}:\n{node.log_tail()}"
                         )
                 await trio.sleep(POLL_S)
             return

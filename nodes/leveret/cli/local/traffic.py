@@ -125,8 +125,8 @@ class Traffic:
             raise PromiseBroken(
                 f"{len(lost)} confirmed messages did not arrive within {ARRIVES_WITHIN_S:g} s: "
                 "they are lost, or stuck in the queue 'demo' (the first is number "
-                f"{lost[0] if lost else 'none'}). {self.ledger.invented} messages arrived that "
-                "nobody sent"
+                f"{lost[0] if lost else 'none'}). {self.ledger.invented} other messages arrived "
+                "although nobody had sent them"
             )
 
     async def _end(self, role: str, *, within_s: float) -> None:

@@ -102,10 +102,12 @@ def _ask(
         raise BadConfiguration(f"there is no command {verb!r}: did you mean {near[0]!r}?")
     names = ARGUMENTS.get(verb, ())
     if len(words) > len(names) and verb not in SEVERAL:
-        raise BadConfiguration(f"{verb} takes {' '.join(names).upper() or 'no arguments'}")
+        raise BadConfiguration(
+            f"too many arguments: {verb} takes {' '.join(names).upper() or 'no arguments'}"
+        )
     if names and not words and verb not in WITHOUT:
         raise BadConfiguration(
-            f"give at least the first argument: {verb} {' '.join(names).upper()}"
+            f"an argument is missing; the usage is: {verb} {' '.join(names).upper()}"
         )
     said: dict[str, Any] = dict(zip(names, words, strict=False))
     if verb in SEVERAL:
@@ -216,7 +218,8 @@ def inspect(
         click.echo(_listing(sorted(ASKING)))
     elif verb in VERBS and verb not in ASKING:
         raise BadConfiguration(
-            f"{verb!r} changes something, so use another command: `leveret control {verb}`"
+            f"{verb!r} is not an inspect command, because it changes the workers; use `leveret "
+            f"control {verb}`"
         )
     else:
         _ask(verb, words, **options)
@@ -341,8 +344,8 @@ def result(
             found.get(propagate=False)
         if not found.exists():
             raise NotDone(
-                f"nothing is known about task {task_id}: it is still waiting, it ended longer ago "
-                "than result_expires, or it never existed"
+                f"nothing is known about task {task_id}: either the task is still waiting, or its "
+                "result has expired (result_expires), or it never existed"
             )
         for state, at in found.history:
             say(f"{at.astimezone():%Y-%m-%d %H:%M:%S}  {state}")

@@ -105,7 +105,9 @@ def held_by(path: Path | None, pid: int) -> Iterator[None]:
         return
     other = pid_in(path)
     if other is not None and other != pid:
-        raise DataUnusable(f"process {other} is using {path}: stop it, or choose another --pidfile")
+        raise DataUnusable(
+            f"process {other} is using {path}: stop this process, or choose another --pidfile"
+        )
     path.write_text(f"{pid}\n")
     try:
         yield

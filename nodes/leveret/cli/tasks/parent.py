@@ -107,7 +107,7 @@ class _Parent:
             if self._is_over or (self._record.is_over and not self._is_renewed):
                 sys.exit(code if self._record.is_over else 0)
             if not self._record.has_begun and not self._is_renewed and not lost.how:
-                raise InternalFailure(f"the worker's process died while it started: {how}")
+                raise InternalFailure(f"the worker's process died while it was starting: {how}")
             is_quick = time.monotonic() - begun_at < QUICK_S and not self._is_renewed
             quick = quick + 1 if is_quick else 0
             lost = self._record.taken("" if self._is_renewed else how)

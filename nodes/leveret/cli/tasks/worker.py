@@ -385,8 +385,8 @@ def _warn(app: App, *, pool: str) -> None:
         log.warning("the setting %s has no effect in Leveret", name)
     if pool == "custom":
         log.warning(
-            "this worker runs functions in threads, and async functions in its own event loop; "
-            "CELERY_CUSTOM_WORKER_POOL has no effect in Leveret"
+            "CELERY_CUSTOM_WORKER_POOL has no effect in Leveret: this worker runs ordinary tasks "
+            "in threads, and async tasks in its own event loop"
         )
     if POOLS[pool] == THREADS:
         for name in ("worker_max_tasks_per_child", "worker_max_memory_per_child"):

@@ -118,7 +118,7 @@ class Traffic(ConnectionFace):
             if not outcome.is_done and not woken.acquire(
                 timeout=-1 if limit_s == float("inf") else max(limit_s, 0)
             ):
-                raise TimedOut(f"no answer within {limit_s:g} s")
+                raise TimedOut(f"the broker did not answer within {limit_s:g} s")
         return outcome.result()
 
     def _wait_ready(self) -> None:

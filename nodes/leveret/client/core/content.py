@@ -36,8 +36,8 @@ def octets_of(body: Body) -> bytes:
         return bytes(memoryview(body))  # not of a number or a list: bytes(3) are three zeros
     except TypeError:
         raise TypeError(
-            f"a body must be bytes, not {type(body).__name__}: encode it, or use a Producer, "
-            "which does that for you"
+            f"a body must be bytes, not {type(body).__name__}: encode the value yourself, or use "
+            "a Producer, which encodes values for you"
         ) from None
 
 

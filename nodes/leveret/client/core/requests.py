@@ -59,7 +59,7 @@ def answer_to(request: BaseMessage, properties: Properties | None) -> tuple[str,
     """
     to = request.properties.reply_to
     if not to:
-        raise Misuse("the request has no reply_to: its sender expects no reply")
+        raise Misuse("cannot reply to this message, because it has no reply_to property")
     answer = Properties() if properties is None else properties.copy()
     answer.correlation_id = request.properties.correlation_id
     return to, answer

@@ -48,7 +48,7 @@ class Transaction:
         """Raises Misuse if the channel has no transactions, TransactionLost as `check`."""
         if not self.is_used:
             raise Misuse(
-                "the channel has no transactions: create it with "
+                "this channel is not transactional: create it with "
                 "connection.channel(transactional=True)"
             )
         self.check()

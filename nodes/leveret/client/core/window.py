@@ -117,8 +117,8 @@ class Window:
                 self._prefix(*key)
         except (AttributeError, TypeError, ValueError) as error:
             raise Misuse(
-                "an exchange and a routing key must be texts of at most 255 octets, not"
-                f" {pending.exchange!r} and {pending.routing_key!r}"
+                "the exchange name and the routing key must be strings of at most 255 octets, not "
+                f"{pending.exchange!r} and {pending.routing_key!r}"
             ) from error
 
     def write(self, pending: PendingPublish) -> None:

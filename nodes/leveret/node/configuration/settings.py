@@ -74,9 +74,13 @@ class Setting:
             raise ValueError(f"expected one of: {', '.join(self.choices)}")
         if isinstance(value, (int, float)):
             if self.minimum is not None and value < self.minimum:
-                raise ValueError(f"must be at least {self.kind.show(self._like(self.minimum))}")
+                raise ValueError(
+                    f"the value must be at least {self.kind.show(self._like(self.minimum))}"
+                )
             if self.maximum is not None and value > self.maximum:
-                raise ValueError(f"must be at most {self.kind.show(self._like(self.maximum))}")
+                raise ValueError(
+                    f"the value must be at most {self.kind.show(self._like(self.maximum))}"
+                )
         return value
 
     def _like(self, bound: float) -> object:

@@ -83,8 +83,7 @@ def _name(raw: object) -> str:
     name = raw.strip() if isinstance(raw, str) else ""
     if not _NAME.fullmatch(name):
         raise ValueError(
-            "expected 1 to 64 letters, digits, '_', '.' and '-'; the first must be a letter or a"
-            " digit"
+            "expected 1 to 64 letters, digits, '_', '.' and '-', beginning with a letter or a digit"
         )
     return name
 
@@ -126,7 +125,7 @@ def _size(raw: object) -> int:
     if unit not in _SIZES:
         raise ValueError(expected)
     if not unit and isinstance(number, float) and number < 1024:
-        raise ValueError(f"{expected}; a number of bytes must be whole")
+        raise ValueError(f"{expected}; a size in bytes must be a whole number")
     size = number * _SIZES[unit]
     if size != int(size):
         raise ValueError(expected)
@@ -149,7 +148,10 @@ def _watermark(raw: object) -> Watermark:
     if not unit and number <= 1:
         return Watermark(fraction=float(number))
     if not unit and number < _LEAST_WATERMARK:
-        raise ValueError(f"{expected}; a node needs more than {number:g} bytes")
+        raise ValueError(
+            f"{expected}; without a unit, the value means {number:g} bytes, which is too little "
+            "memory for a node"
+        )
     try:
         return Watermark(size_bytes=_size(raw))
     except ValueError:
@@ -227,7 +229,7 @@ def _words(raw: object) -> list[str]:
         return [word for word in re.split(r"[,\s]+", raw) if word]
     if isinstance(raw, (list, tuple)) and all(isinstance(word, str) for word in raw):
         return [str(word) for word in raw]
-    raise ValueError("expected a list of texts, or one text with commas")
+    raise ValueError("expected a list of strings, or one string with comma-separated values")
 
 
 def _addresses(raw: object) -> tuple[Address, ...]:
@@ -242,7 +244,8 @@ def _member(text: str) -> Member:
     number, at, address = text.partition("@")
     if not (at and re.fullmatch(r"[0-9]{1,5}", number)):
         raise ValueError(
-            f'"{text}" is not a member; write ID@HOST:PORT, such as "1@127.0.0.1:25672"'
+            f'"{text}" is not a valid entry for a cluster member; write ID@HOST:PORT, such as '
+            '"1@127.0.0.1:25672"'
         )
     return Member(NodeId(int(number)), parse_address(address))
 
@@ -278,7 +281,7 @@ def _token(raw: object) -> bytes:
         token = b""
     if len(token) < 16 and raw != "":
         raise ValueError(
-            "expected at least 32 hexadecimal digits; make them with: openssl rand -hex 32"
+            "expected at least 32 hexadecimal digits; to generate them, run: openssl rand -hex 32"
         )
     return token
 

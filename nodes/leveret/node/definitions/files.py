@@ -85,9 +85,7 @@ def decode_definitions(
         remedy = ""
         if "missing required field `vhost`" in str(error):
             remedy = "; to import definitions of a single virtual host, use --vhost"
-        raise DefinitionsError(
-            f"{name} is not a valid file of definitions: {error}{remedy}"
-        ) from None
+        raise DefinitionsError(f"{name} is not a valid definitions file: {error}{remedy}") from None
     kept, left_out = definitions.supported()
     known = ABOUT_THE_FILE | ABOUT_THE_VHOST | set(Definitions.__struct_fields__)
     for part in sorted(parts.keys() - known):

@@ -33,7 +33,7 @@ def put_aside(disk: Disk, reason: Exception) -> None:
         OSError: the disk failed.
     """
     log.error(
-        "the data folder is damaged: moving its files to another folder and fetching the data "
+        "the data folder is damaged: the node moves the damaged files aside, and fetches the data "
         "from the other nodes",
         extra={"reason": str(reason), "folder": FOLDER},
     )

@@ -108,7 +108,7 @@ class Admissions:
             else:
                 assert done.entity is not None
                 return done.entity
-        raise AssertionError("the loop above always returns or raises in the last attempt")
+        raise AssertionError("this line should never be reached; please report this")
 
     async def _know_first(self) -> None:
         """See that the catalog gives a newcomer no number of the first nodes.
@@ -128,8 +128,9 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"node {node} of this cluster has never started, and another node is "
-                        f"already called 'node-{node}'; start node {node}, then try again"
+                        f"node {node} of this cluster has never started, and its default name "
+                        f"'node-{node}' is already used by another node; start node {node}, then "
+                        "try again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

@@ -386,8 +386,9 @@ async def _join(
     """Join by the member at `at`; raises as `become_member`."""
     if not config.node.token:
         raise MembershipError(
-            "to join, this node needs the cluster's token: set --token-file or --token. Every"
-            f" member has the token in the file {CREDENTIALS_FOLDER}/token of its data folder"
+            "to join, this node needs the cluster's token: set --token-file or --token. You can "
+            "find the token in the data folder of any member, in the file "
+            f"{CREDENTIALS_FOLDER}/token"
         )
     log.info("joining a cluster", extra={"by": str(at)})
     told = ""
@@ -496,9 +497,9 @@ def _membership(file: _File) -> Membership:
         ValueError: an address or a name is malformed, or its node is not among the members.
     """
     if file.node not in file.members:
-        raise ValueError("the file does not list the node itself as a member")
+        raise ValueError("this node is missing from the list of members in its own member file")
     if not (is_cluster_id(file.cluster) and file.name):
-        raise ValueError("a name in the file is invalid")
+        raise ValueError("the member file contains an invalid name for the cluster or the node")
     read = {
         "listen": None if file.listen is None else parse_address(file.listen),
         "members": {NodeId(node): parse_address(at) for node, at in file.members.items()},

@@ -55,7 +55,8 @@ def check_tag(asker: Asker, tag: Tag) -> None:
         raise ControlError(
             "forbidden",
             _WORDS[tag],
-            remedy=f"an administrator can give the tag: leveret ctl set_user_tags NAME {tag}",
+            remedy="an administrator can give the user this tag with: leveret ctl "
+            f"set_user_tags NAME {tag}",
         )
 
 

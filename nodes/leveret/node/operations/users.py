@@ -178,7 +178,7 @@ async def authenticate_user(parts: NodeParts, user: str, password: str) -> None:
     except LoginRefused:
         raise ControlError(
             "refused",
-            f'user "{user}" does not exist, or has another password',
+            f'user "{user}" does not exist, or the password is wrong',
             remedy="see `leveret ctl list_users`",
         ) from None
 

@@ -140,7 +140,9 @@ class Beat:
             except* ConnectionClosed as errors:
                 if is_over(link.connection):
                     raise
-                log.warning("beat is waiting for the broker: %s", errors.exceptions[0])
+                log.warning(
+                    "the scheduler (beat) is waiting for the broker: %s", errors.exceptions[0]
+                )
             await trio.sleep(STANDBY_S)
 
     async def _take_turn(self, link: TrioLink, lock: str) -> None:
@@ -354,7 +356,9 @@ class Beat:
         key = unique.key_of(self.app, batch, call) if unique.is_wanted(self.app, call) else None
         if key is not None and (holder := await link.follow(keys.take(key.name, id_))):
             log.info(
-                "skipped due task %s, because %s is still waiting or running", entry.name, holder
+                "skipped the periodic task %s, because %s is still waiting or running",
+                entry.name,
+                holder,
             )
             return
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
@@ -375,7 +379,7 @@ def _after(entry: Entry, moment: datetime) -> datetime:
         return entry.schedule.next_after(moment)
     except Exception as error:  # noqa: BLE001 - of the program's own, perhaps; the others go on
         log.error(  # noqa: TRY400
-            "periodic task %s is not sent any more, because its schedule has an error: %s",
+            "periodic task %s will no longer be sent, because its schedule has an error: %s",
             entry.name,
             error,
         )

@@ -33,7 +33,7 @@ def _text(name: str, said: object) -> str:
     if isinstance(said, UUID):
         return str(said)
     if not isinstance(said, str) or len(said.encode(errors="replace")) > NAME_MAX:
-        raise TypeError(f"{name} must be text of at most {NAME_MAX} octets, not {said!r:.80}")
+        raise TypeError(f"{name} must be a string of at most {NAME_MAX} octets, not {said!r:.80}")
     return said
 
 
@@ -60,7 +60,7 @@ def _limit(name: str, said: Any) -> float:
     except (TypeError, ValueError):
         found = -1.0
     if not found >= 0:
-        raise ValueError(f"{name} must be a number of seconds, or 0 for none, not {said!r}")
+        raise ValueError(f"{name} must be a number of seconds (0 means no limit), not {said!r}")
     return found
 
 

@@ -72,7 +72,9 @@ def freezing(task: Signature, app: Caller, reply_to: str | None) -> Slices[AnyRe
     if reply_to is not None:
         task.options.setdefault("reply_to", reply_to)
     if isinstance(task, chunks):
-        raise ImproperlyConfigured("chunks cannot be frozen: freeze their group instead")
+        raise ImproperlyConfigured(
+            "freeze() does not work on chunks: call .group() first, and freeze the group"
+        )
     if isinstance(task, chain):
         steps = task.steps()
         if not steps:
@@ -134,7 +136,9 @@ def some_of(result: AnyResult | None) -> AnyResult:
         ImproperlyConfigured: there is nothing to call.
     """
     if result is None:
-        raise ImproperlyConfigured("an empty chain inside a group or chord has no result")
+        raise ImproperlyConfigured(
+            "a group or chord cannot contain an empty chain, because such a chain has no result"
+        )
     return result
 
 

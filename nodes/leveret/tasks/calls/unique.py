@@ -159,7 +159,8 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     if key.for_ms > IDLE_MS:
         raise ImproperlyConfigured(
             f"{task.task}: a unique key is kept for at most {IDLE_MS // 86_400_000} days, but "
-            "this task needs it for longer: let the task start earlier, or set a shorter unique_for"
+            "this task would need its key for longer: schedule the task earlier, or set a shorter "
+            "unique_for"
         )
     return key
 

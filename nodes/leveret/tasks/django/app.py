@@ -27,7 +27,8 @@ _ours = [
 ]
 if not _ours:
     raise ImproperlyConfigured(
-        "TASKS in Django's settings has no BACKEND 'leveret.tasks.django.backend.LeveretBackend'"
+        "Django's setting TASKS has no entry whose BACKEND is "
+        "'leveret.tasks.django.backend.LeveretBackend'"
     )
 
 app = _ours[0].app

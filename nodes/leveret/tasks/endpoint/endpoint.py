@@ -213,7 +213,9 @@ class Endpoint:
         """
         to = self.reply_to()
         if to is None:
-            raise ImproperlyConfigured("this app keeps no results: create it with backend='rpc://'")
+            raise ImproperlyConfigured(
+                "this app does not store results: create the app with backend='rpc://'"
+            )
         meta = Meta(id_, state, value)
         self.replies.take(meta)
         batch = Batch()

@@ -162,8 +162,8 @@ def named(prefix: str, task: str, value: object) -> str:
         text = json.dumps([task, value], sort_keys=True, default=_same)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"{task}: a key can contain only plain values, such as texts and numbers ({error}); "
-            "name the arguments to use, or give a function that returns a plain value"
+            f"{task}: a key can contain only plain values, such as strings and numbers ({error}); "
+            "list the arguments that should form the key, or give a function that returns the key"
         ) from None
     return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 

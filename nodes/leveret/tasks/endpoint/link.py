@@ -117,8 +117,8 @@ class Link:
         elif now.recoveries == self._given_up:
             # Who calls again and again must neither be held up each time nor fill the memory.
             raise OperationalError(
-                "could not send the task: the broker cannot be reached, and the app keeps trying "
-                "to connect"
+                "could not send the task, because the broker cannot be reached; the app is still "
+                "trying to reconnect"
             )
 
     def _open(self) -> Channel:
@@ -220,7 +220,9 @@ class Link:
         channel = self._open()
         connection = self._connection
         if connection is None:
-            raise ConnectionClosed("the app was closed during the call: call again")
+            raise ConnectionClosed(
+                "the app was closed while it was sending the task: send the task again"
+            )
         if self._results is not None:
             shortcut, results = self._results
             if shortcut.offer(batch, connection.recoveries):

@@ -123,8 +123,8 @@ def store_of(written: object) -> str | None:
         return None
     if scheme.partition("+")[0] not in _STORES and "." not in scheme:  # or a class by its name
         raise ImproperlyConfigured(
-            f"result_backend is {scheme!r}, which cannot store results. Set it to 'rpc://' to "
-            "keep results in the broker"
+            f"Leveret does not support the result_backend {scheme!r}. Set it to 'rpc://' to keep "
+            "results in the broker"
         )
     return scheme
 

@@ -124,8 +124,8 @@ class Claims:
         key = run_of(request)
         while (found := await self._others.about(key)) == "" and key not in self._claimed:
             log.info(
-                "task %s has to wait, because another worker, which lost its connection for a "
-                "moment, is still running it",
+                "task %s has to wait, because it is still running on another worker that briefly "
+                "lost its connection",
                 request.id,
             )
             await holding.wait(LOOK_S)

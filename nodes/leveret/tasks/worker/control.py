@@ -118,7 +118,11 @@ async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
     with trio.move_on_after(MATCHED_WITHIN_S):
         command = [sys.executable, "-ISc", look, pattern, hostname]
         return (await trio.run_process(command, check=False, capture_stderr=True)).returncode == 0
-    log.warning("skipped a request, because its pattern takes too long to match: %r", pattern)
+    log.warning(
+        "skipped a control request, because its pattern for worker names takes too long to match: "
+        "%r",
+        pattern,
+    )
     return False
 
 
@@ -133,7 +137,7 @@ async def serve(worker: Controlled, channel: Channel) -> None:
         try:
             await _answer(worker, channel, message)
         except Exception as error:  # noqa: BLE001 - anybody may write there, and all workers read it
-            log.warning("skipped a request that cannot be answered: %r", error)
+            log.warning("skipped a control request that cannot be answered: %r", error)
 
 
 async def follow_revoked(worker: Controlled, channel: Channel) -> None:

@@ -157,7 +157,10 @@ class Execution:
         name = f"{request.shadow or request.task}[{request.id}]"
         task = self._app.tasks.find(request.task)
         if task is None:
-            log.error("task %s is not registered here: import its module (include=…)", name)
+            log.error(
+                "task %s is not registered in this worker: add its module to the app's include=[…]",
+                name,
+            )
             failed = Ended(states.FAILURE, NotRegistered(request.task))
             said = {"name": request.task, "id": request.id, "message": delivery}
             signals.task_unknown.send(self, **said, exc=failed.value)
@@ -172,7 +175,7 @@ class Execution:
             await self._claims.has_ended(request, self._holding)
             or await self._finished.has(request)
         ):
-            log.info("task %s has already ended and does not run again", name)
+            log.info("task %s has already ended, so the worker skips this second delivery", name)
             await delivery.ack()
             return
         if await self._is_postponed(request, delivery, queue):
@@ -272,7 +275,7 @@ class Execution:
             raise
         except Exception as error:
             log.exception(
-                "the tasks that follow task %s do not run, because they are invalid", name
+                "the tasks that should follow task %s will not run, because they are invalid", name
             )
             request.callbacks = request.errbacks = request.chain = request.chord = None
             failed = ended if ended.is_failure else Ended(states.FAILURE, error)
@@ -545,4 +548,4 @@ def _note(name: str, task: Task[..., Any, Any], ended: Ended) -> None:
             ended.value.add_note(ended.traceback)  # of another process
         log.error("task %s raised unexpected: %r", name, ended.value, exc_info=ended.value)
     else:
-        log.info("task %s ended as %s: %s", name, ended.state, ended.value)
+        log.info("task %s ended in the state %s: %s", name, ended.state, ended.value)

@@ -52,7 +52,9 @@ class Keys:
         try:
             while (holder := await self._link.follow(take(key, request.id))) is not None:
                 log.info(
-                    "task %s waits for task %s, which has the same unique key", request.id, holder
+                    "task %s is waiting for task %s, which has the same unique key",
+                    request.id,
+                    holder,
                 )
                 await self._holding.wait(wait_s)
                 wait_s = min(2 * wait_s, AGAIN_MAX_S)

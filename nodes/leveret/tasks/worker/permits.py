@@ -110,8 +110,8 @@ def limits_of(task: Task[..., Any, Any]) -> list[Limit]:
     if task.at_most is not None:
         if not isinstance(task.at_most, int) or task.at_most < 1:
             raise ImproperlyConfigured(
-                f"{task.name}: at_most must be the number of tasks that may run at a time, 1 or "
-                f"more, not {task.at_most!r}"
+                f"{task.name}: at_most, the number of tasks that may run at the same time, must "
+                f"be at least 1, not {task.at_most!r}"
             )
         found.append(Limit(task.at_most))
     rate = per_second(task.cluster_rate_limit)
@@ -228,7 +228,7 @@ class Permits:
             ]
         except Exception as error:
             raise InvalidTaskError(
-                f"the function limit_by of {task.name} raised {error!r}"
+                f"task {task.name}: its 'limit_by' function raised {error!r}"
             ) from error
         if key is None and callable(task.limit_by):
             return None
@@ -379,8 +379,8 @@ class Permits:
                     await self._link.follow(_kept(pool))
                 except ClientError as error:
                     log.info(
-                        "could not renew the broker's record of a limit for tasks; trying "
-                        "again: %s",
+                        "could not refresh a cluster-wide task limit in the broker; trying again: "
+                        "%s",
                         error,
                         extra={"limit": pool.name},
                     )

@@ -48,7 +48,12 @@ async def postpone(
         async with link.connection.channel(publisher=publisher) as channel:
             await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     except ClientError as error:
-        log.info("task %s waits in this worker until it is due: %s", request.id, error)
+        log.info(
+            "could not hand task %s back to the broker, so this worker keeps it until it is due: "
+            "%s",
+            request.id,
+            error,
+        )
         return False
     await delivery.ack()
     return True

@@ -40,8 +40,8 @@ def bounds(most: object, least: object = 1) -> Bounds:
         found = Bounds(0, 1)
     if not found.least <= found.most <= PLACES_MAX:
         raise ImproperlyConfigured(
-            "autoscale must be MAX,MIN, the limits for the number of tasks at a time, such as "
-            f"10,3, not {most},{least}"
+            f"autoscale cannot be {most},{least}: give the highest and then the lowest number of "
+            "concurrent tasks, such as 10,3"
         )
     return found
 

@@ -27,7 +27,7 @@ def hybrid_to_proto2(message: Any, body: Mapping[str, Any]) -> Form:
     """
     args, kwargs = body.get("args", ()), body.get("kwargs", {})
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
-        raise InvalidTaskError("the arguments of a task must be a list and a dictionary")
+        raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     defaults = {"retries": 0, "timelimit": (None, None), "group": body.get("taskset")}
     told = dict(message.headers or {})
     headers = {name: body.get(name, defaults.get(name)) for name in _HEADERS.split()}

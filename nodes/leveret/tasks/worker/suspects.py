@@ -165,7 +165,8 @@ class Caution:
             await self._link.channel.publish(b"", REVOKED, properties=properties)
         except ClientError as error:
             log.warning(
-                "could not tell the other workers that task %s kills its process: %s",
+                "could not tell the other workers that task %s crashes the process that runs it: "
+                "%s",
                 request.task,
                 error,
             )

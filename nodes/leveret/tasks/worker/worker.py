@@ -107,8 +107,8 @@ class Worker(Controlled):
         )
         if pool == PROCESSES and processes is None:
             raise ImproperlyConfigured(
-                "the worker's processes must import the app: pass its module, for example with "
-                "app_name='proj'"
+                "the worker's processes need to know which module contains the app: pass the "
+                "module's name, for example with app_name='proj'"
             )
         named = [app.routes.queue(name) for name in queues or ()]
         super().__init__(
@@ -345,7 +345,9 @@ class Worker(Controlled):
                 if places != self.concurrency:
                     self.resize(places - self.concurrency)
                     log.info(
-                        "running %d tasks at a time from now on", places, extra={"running": running}
+                        "the worker now runs up to %d tasks at a time",
+                        places,
+                        extra={"running": running},
                     )
 
 

@@ -137,8 +137,8 @@ class Burying:
         if self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS:
             self._told_ms = now_ms
             log.warning(
-                "dead letters of a queue are waiting, because no queue accepts them; check the "
-                "queues that are bound to the dead-letter exchange",
+                "a queue cannot pass on its dead letters, because no other queue accepts them; "
+                "check the queues that are bound to the dead-letter exchange",
                 extra={
                     "queue": self._features.name,
                     "vhost": self._features.vhost,

@@ -227,7 +227,7 @@ async def transfer_here(parts: NodeParts, group: int, node: int) -> None:
         raise ControlError(
             "refused",
             text,
-            remedy="choose a member that `leveret ctl cluster status` shows without a *",
+            remedy="choose a member that is not marked with * in `leveret ctl cluster status`",
         )
     if status.peers[member].lag > TRANSFER_LAG_MAX:
         text = (

@@ -88,8 +88,9 @@ async def cluster_let_go(parts: NodeParts, node: str) -> Leaving:
     if parts.catalog.model.is_placing_paused:
         raise ControlError(
             "refused",
-            f"{member.name} cannot be removed, because somebody has paused the moving of replicas",
-            remedy="resume it: leveret ctl cluster rebalance --resume",
+            f"{member.name} cannot be removed, because rebalancing is paused, so its replicas "
+            "cannot move to other nodes",
+            remedy="to resume rebalancing, run: leveret ctl cluster rebalance --resume",
         )
     told = await _tell_all(parts.admin, up, member.id, for_s=LET_GO_S)
     try:
@@ -122,12 +123,14 @@ def _check_asked(node: Node, names: Mapping[int, str], *, asked: NodeId) -> None
     """Raise ControlError unless there is another node than `node`, and that one was asked."""
     others = [name for number, name in sorted(names.items()) if number != node.id]
     if not others:
-        raise ControlError("refused", f"{node.name} is the last node, which cannot be removed")
+        raise ControlError(
+            "refused", f"{node.name} cannot be removed, because it is the last node of the cluster"
+        )
     if node.id == asked:
         raise ControlError(
             "refused",
             f"{node.name} cannot remove itself",
-            remedy=f"run this on the machine of {' or '.join(others)}",
+            remedy=f"run this command on the machine of {' or '.join(others)}",
         )
 
 
@@ -144,7 +147,8 @@ def _check_majority(
             "unavailable",
             f"only {len(others & up)} of the {len(others)} nodes that would remain can be"
             " reached, but a majority is necessary",
-            remedy=f"start {_named(others - up, names)} first, or remove one that is down",
+            remedy=f"start {_named(others - up, names)} first, or remove one of the nodes "
+            "that are down instead",
         )
     if not is_led and 2 * len(voters & up) <= len(voters):
         down = _named(voters - up, names)
@@ -266,9 +270,9 @@ def _token(parts: NodeParts) -> bytes:
             "unavailable",
             f"{parts.identity.name} runs alone, and other nodes cannot connect to it",
             remedy=(
-                "start the node again with --peer-listen HOST:25672, where HOST is its "
-                "address for the other nodes (127.0.0.1 if they run on this machine); its "
-                "data is kept"
+                "start the node again with --peer-listen HOST:25672. HOST is the address at which "
+                "the other nodes can reach it, or 127.0.0.1 if they run on this machine. The node "
+                "keeps its data"
             ),
         )
     return token

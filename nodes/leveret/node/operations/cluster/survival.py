@@ -44,8 +44,8 @@ async def cluster_survive(
             "refused",
             f"{' and '.join(up)} can still be reached, so the cluster would split into two",
             remedy=(
-                "if half of the nodes or more are lost, stop all remaining nodes except the one"
-                " that continues, and start them again later with empty data folders"
+                "if half of the nodes or more are lost, choose one node to continue with, and "
+                "stop all others. The stopped nodes can join again later with empty data folders"
             ),
         )
     if not parts.replicas.are_voters([me.node]):

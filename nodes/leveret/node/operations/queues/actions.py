@@ -163,7 +163,10 @@ async def discard_messages_here(parts: NodeParts, uid: int, sequences: list[int]
 
 def _check_count(sequences: Sequence[int]) -> None:
     if len(sequences) > MOVE_MAX:
-        raise ControlError("refused", f"give at most {MOVE_MAX:,} messages, not {len(sequences):,}")
+        raise ControlError(
+            "refused",
+            f"you can select at most {MOVE_MAX:,} messages at a time, not {len(sequences):,}",
+        )
 
 
 @operation(right=OnQueues(queue="read"), http="GET /api/queues/{vhost}/{queue}/origins")

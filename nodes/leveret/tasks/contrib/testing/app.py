@@ -25,7 +25,9 @@ class Trap:
     """Stands in for the current app, so that whatever uses that fails."""
 
     def __getattr__(self, name: str) -> Any:
-        raise RuntimeError(f"the test uses the current app, which it should not: {name}")
+        raise RuntimeError(
+            f"this test must not use the current app, but it accessed this attribute: {name}"
+        )
 
 
 @contextmanager
