@@ -53,7 +53,7 @@ from chaos.rabbitmq import PROGRAM, RabbitCluster
 from leveret.amqp import (
     Ack,
     ClientConnection,
-    ContentReceived,
+    Delivery,
     Event,
     Method,
     MethodReceived,
@@ -89,6 +89,8 @@ DEFAULTS = (
 """What the nodes of the chaos suite have smaller."""
 SETTLE_S = 12.0
 """After a start: leaders are spread, caches are filled."""
+STAMP = struct.Struct(">d")
+"""When a message was sent; the start of its body."""
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -100,7 +102,7 @@ class Client:
         user = (parts.username or "guest").encode()
         self.socket = socket.create_connection((parts.hostname, parts.port or 5672))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.protocol = ClientConnection()
+        self.protocol = ClientConnection(delivery_type=Delivery)
         self.events: list[Event] = []
         self.socket.sendall(self.protocol.begin())
         self.expect(spec.ConnectionStart)
@@ -174,7 +176,9 @@ def produce(url: str, load: Load, until: float, pipe: Connection) -> None:
         client.expect(spec.ConfirmSelectOk)
     header = Properties(delivery_mode=2 if load.is_durable else 1).encode(load.size)
     publish = spec.BasicPublish(exchange="", routing_key=QUEUE)
-    body = bytearray(os.urandom(load.size))
+    # The frames are made once. Only the time at the start of the body changes.
+    frames = bytearray(client.protocol.send_content(1, publish, header, os.urandom(load.size)))
+    body_at = len(frames) - 1 - load.size
     every = 1 if load.window == 1 or load.rate else 16
     sent = confirmed = 0
     sent_at: dict[int, float] = {}
@@ -187,16 +191,13 @@ def produce(url: str, load: Load, until: float, pipe: Connection) -> None:
         if load.rate:
             room = min(room, int((now - began) * load.rate) - sent)
         if now < until and room > 0:
-            parts: list[bytes] = []
-            for _ in range(min(room, BATCH)):
-                sent += 1
-                body[:8] = struct.pack(">d", now)
-                parts.append(client.protocol.send_content(1, publish, header, bytes(body)))
-                if load.window:
-                    out.add(sent)
-                    if sent % every == 0:
-                        sent_at[sent] = now
-            client.socket.sendall(b"".join(parts))
+            tags = range(sent + 1, sent + 1 + min(room, BATCH))
+            sent = tags[-1]
+            STAMP.pack_into(frames, body_at, now)
+            client.socket.sendall(frames * len(tags))
+            if load.window:
+                out.update(tags)
+                sent_at.update(dict.fromkeys(tags[-tags[0] % every :: every], now))
         elif now >= until and not out:
             break
         is_full = now >= until or len(out) >= load.window
@@ -205,15 +206,13 @@ def produce(url: str, load: Load, until: float, pipe: Connection) -> None:
             continue
         for event in client.receive():
             assert isinstance(event, Ack), event
-            now = time.time()
-            tags = range(confirmed + 1, event.delivery_tag + 1)
-            done = [t for t in tags if t in out] if event.multiple else [event.delivery_tag]
-            for tag in done:
-                out.discard(tag)
-                if tag in sent_at:
-                    latencies.append(now - sent_at.pop(tag))
+            now, last = time.time(), event.delivery_tag
+            done = range(confirmed + 1 if event.multiple else last, last + 1)
+            out.difference_update(done)
+            timed = done[-done.start % every :: every]
+            latencies += [now - sent_at.pop(tag) for tag in timed if tag in sent_at]
             if event.multiple:
-                confirmed = event.delivery_tag
+                confirmed = last
     pipe.send((sent, latencies))
 
 
@@ -231,18 +230,15 @@ def consume(url: str, load: Load, until: float, pipe: Connection) -> None:
     try:
         while True:
             events = client.receive()
-            last = 0
             now = time.time()
+            if now < until:
+                count += len(events)
             for event in events:
-                assert isinstance(event, ContentReceived), event
-                assert isinstance(event.method, spec.BasicDeliver)
-                last = event.method.delivery_tag
-                if now < until:
-                    count += 1
-                if last % every == 0:
-                    latencies.append(now - struct.unpack(">d", event.body[:8])[0])
-            if last and load.is_durable:
-                client.say(1, spec.BasicAck(delivery_tag=last, multiple=True))
+                assert isinstance(event, Delivery), event
+                if event.delivery_tag % every == 0:
+                    latencies.append(now - STAMP.unpack_from(event.body)[0])
+            if load.is_durable:
+                client.say(1, spec.BasicAck(delivery_tag=event.delivery_tag, multiple=True))
     except TimeoutError:
         pass
     pipe.send((count, latencies))
