@@ -32,6 +32,7 @@ from chaos.workspace import workspace
 
 REPLACED_SOON: Final = "consensus.replace_after_s=10s"
 """Where hosts are lost for good; a node that was killed is back before that, as a rule."""
+WRITTEN: Final = "storage.durability=written"
 
 
 def _kinds(_: click.Context, __: click.Parameter, value: str | None) -> tuple[str, ...] | None:
@@ -124,6 +125,7 @@ def run(
             calm_s=chosen.calm_s,
             is_soak=chosen.is_soak,
             hosts=hosts,
+            is_written=chosen.is_written,
         ),
         keep,
     )
@@ -228,7 +230,7 @@ def _cluster(work: Path, plan: Plan, can: Sequence[str], *, why_no_hosts: str) -
         mistake=plan.mistake,
         has_all_doors=plan.is_soak,
         host_count=plan.hosts,
-        settings=[REPLACED_SOON] if "lost-host" in can else (),
+        settings=[REPLACED_SOON] * ("lost-host" in can) + [WRITTEN] * plan.is_written,
     )
 
 

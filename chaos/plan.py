@@ -109,10 +109,12 @@ def draw(
     kinds: Sequence[str],
     calm_s: tuple[float, float] = CALM_S,
     hosts: int | None = None,
+    company: float = COMPANY,
 ) -> Iterator[Step]:
     """Return what a seed means, without end.
 
     hosts: how many the nodes share, in turns; None: each has one of its own.
+    company: how often two faults happen together.
     """
     hosts = hosts or nodes
     rng = Random(f"chaos/{seed}/{nodes}/{','.join(kinds)}")
@@ -122,7 +124,7 @@ def draw(
         kind = rng.choices(kinds, weights)[0]
         first = _planned(rng, kind, nodes=nodes, hosts=hosts, delay_s=0.0)
         faults = [first]
-        if SHAPES[first.kind].has_company and rng.random() < COMPANY:
+        if SHAPES[first.kind].has_company and rng.random() < company:
             delay_s = round(rng.uniform(0.0, first.hold_s), 3)
             kind = rng.choice(together)
             left = [place for place in range(nodes) if place not in first.nodes]

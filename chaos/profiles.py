@@ -17,6 +17,7 @@ class Profile:
     rate: messages a second, of each of the two publishers that take any node.
     calm_s: least and longest time without a fault between two of them.
     is_soak: whether tasks, sensors and open pages are part of it, and nothing may grow.
+    is_written: whether queues don't wait for the disk. Then only one fault happens at a time.
     """
 
     seconds: float
@@ -25,6 +26,7 @@ class Profile:
     limits: Limits
     calm_s: tuple[float, float] = CALM_S
     is_soak: bool = False
+    is_written: bool = False
 
 
 PROMISED: Final = Limits(silence_s=3.0, recovery_s=10.0, grace_s=20.0)
@@ -39,6 +41,9 @@ PROFILES: Final = {
     # Part of the tests: no root, no tools, and whatever else the machine does.
     "short": Profile(30.0, 40.0, ("kill", "stop", "restart", "wipe"), GENEROUS),
     "power": Profile(60.0, 60.0, (*DISKS, "kill", "stop"), GENEROUS),
+    "written": Profile(
+        60.0, 60.0, ("kill", "stop", "restart", "cut-off", "power"), GENEROUS, is_written=True
+    ),
     "nightly": Profile(900.0, 190.0, OTHERS, PROMISED),
     "hour": Profile(3600.0, 190.0, OTHERS, PROMISED),
     # What a team's cluster does in a week: mostly nothing goes wrong, and nothing may grow.

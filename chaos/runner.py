@@ -14,7 +14,7 @@ from chaos.history import Event
 from chaos.judge import Limits, Verdict, judge
 from chaos.members import Members
 from chaos.nemesis.nemesis import Nemesis
-from chaos.plan import CALM_S, Step, draw
+from chaos.plan import CALM_S, COMPANY, Step, draw
 from chaos.recorder import Recorder
 from chaos.workloads import foreign, looks, objects, ours, pages, sensors, tasks
 from chaos.workloads.clients import (
@@ -59,7 +59,7 @@ class Plan:
     rate: messages a second, of each of the publishers but that of the queue which is kept.
     mistake: the name of one that is planted into the nodes, if any.
     broker: whose nodes they are: "leveret" or "rabbitmq".
-    calm_s, is_soak: as of a `Profile`.
+    calm_s, is_soak, is_written: as of a `Profile`.
     hosts: how many the nodes share; None: each has one of its own.
     """
 
@@ -75,13 +75,19 @@ class Plan:
     calm_s: tuple[float, float] = CALM_S
     is_soak: bool = False
     hosts: int | None = None
+    is_written: bool = False
 
     def drawn(self) -> Iterable[Step]:
         """Return the steps, without end if they are drawn."""
         if self.steps is not None:
             return self.steps
         return draw(
-            self.seed, nodes=self.nodes, kinds=self.kinds, calm_s=self.calm_s, hosts=self.hosts
+            self.seed,
+            nodes=self.nodes,
+            kinds=self.kinds,
+            calm_s=self.calm_s,
+            hosts=self.hosts,
+            company=0.0 if self.is_written else COMPANY,
         )
 
 

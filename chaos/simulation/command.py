@@ -132,7 +132,7 @@ def mutations(only: str, hunt: bool, seeds: str, jobs: int) -> None:  # noqa: FB
     for name in names:
         mutation = MUTATIONS[name]
         if mutation.simulator == "scene":
-            print(f"{name:<26} by a scene of its own in tests/chaos/test_mutations.py", flush=True)
+            print(f"{name:<26} by a test of its own", flush=True)
             found.add(name)
         elif name not in found:
             # As the product changes, so does what a seed means: then some others may do.

@@ -13,7 +13,7 @@ import trio
 from chaos.history import Fault, History
 from chaos.simulation.network import Weather
 from chaos.simulation.removals import remove_node
-from chaos.simulation.world import CALM_SYNC_S, SHARDS, World, until
+from chaos.simulation.world import CALM_SYNC_S, World, until
 from leveret.transport import NodeId
 
 SLOW_SYNC_S: Final = (0.05, 0.6)
@@ -271,7 +271,7 @@ class Nemesis:
 
     def _is_taken_in(self, node: NodeId) -> bool:
         """Whether a node votes wherever it is needed; of the catalog it has a copy at least."""
-        for group in range(SHARDS + 1):
+        for group in range(self._world.groups):
             leader = self._world.leader(group)
             replicas = None if leader is None else self._world.replicas(leader)
             if replicas is None:

@@ -42,7 +42,7 @@ class Mutation:
     kinds: the faults that it takes; with all of them it is found too, but later.
     simulator: which one finds it: "nodes"; or "engines" (`chaos.simulation.raft`), which runs four
         times as much of consensus in the same time and nothing else; or "scene", where it takes
-        so many coincidences that a test of its own plays them (`tests/chaos/test_mutations.py`).
+        so many coincidences that a test of its own plays them.
     seeds: some that find it, the quickest first.
     """
 
@@ -60,6 +60,7 @@ class Mutation:
 
 _CORE: Final = "pysyncobj.syncobj:SyncObj."
 _GUARD: Final = "leveret.consensus.raft.guard:Guard."
+_EARLY: Final = "leveret.consensus.raft.early:Early."
 _JOURNAL: Final = "leveret.consensus.raft.core:CoreJournal."
 _MEMBER: Final = "leveret.consensus.group.member:Member."
 _VOUCHING: Final = "leveret.consensus.raft.vouching:Vouching."
@@ -228,11 +229,26 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a publish is confirmed when it is submitted",
         Edit(
             _INTAKE + "_submit_runs",
-            "self._log.submit(command, partial(self._stored, runs), is_hasty=is_hasty)",
+            "self._log.submit(command, stored, is_hasty=is_hasty, is_early=is_early)",
             "self._log.submit(command, lambda _: None)\nself._stored(runs, None)",
         ),
         kinds=("kill-leader", "kill-two", "outage", "isolate"),
         seeds=(6,),
+    ),
+    "early-with-its-neighbour": Mutation(
+        "an entry that must wait for the disk is applied with an early entry after it",
+        Edit(_EARLY + "_last_in_row", "return index", "return self._log.last_index"),
+        simulator="scene",
+    ),
+    "early-without-majority": Mutation(
+        "a leader applies an early entry that no follower has",
+        Edit(_EARLY + "decide", "followers[peer].held_index", "self._log.last_index"),
+        simulator="scene",
+    ),
+    "early-not-undone": Mutation(
+        "a member keeps the effect of an early entry that a new leader has replaced",
+        Edit(_MEMBER + "work", "self._take_back()", "self.log.begin_again()"),
+        simulator="scene",
     ),
     "stale-reads": Mutation(
         "a passive declare does not wait for a barrier",

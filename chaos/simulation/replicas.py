@@ -26,14 +26,16 @@ class Ledger:
     """What all replicas applied, by group, entry and place in the entry.
 
     problems: entries that two replicas read differently, in words.
+    may_lose: whether an entry that was applied early may be replaced by a later one.
     """
 
     def __init__(self) -> None:
         self.problems: list[str] = []
+        self.may_lose = False
         self.applied = 0
         self.installs = 0
         """Snapshots that came from another node."""
-        self._known: dict[tuple[int, int, int], tuple[str, int, bytes, str]] = {}
+        self._known: dict[tuple[int, ...], tuple[str, int, bytes, str]] = {}
 
     def take(
         self, who: str, group: int, at: tuple[int, int], stamp_ms: int, command: bytes, reply: str
@@ -41,7 +43,8 @@ class Ledger:
         """Compare what `who` applied with what others did, and remember it."""
         self.applied += 1
         digest = hashlib.blake2b(command, digest_size=8).digest()
-        first = self._known.setdefault((group, *at), (who, stamp_ms, digest, reply))
+        place = group, *at, stamp_ms if self.may_lose else 0
+        first = self._known.setdefault(place, (who, stamp_ms, digest, reply))
         if first[1:] != (stamp_ms, digest, reply) and len(self.problems) < 10:
             self.problems.append(
                 f"group {group} entry {at[0]}+{at[1]}: {first[0]} applied {first[1:]},"

@@ -14,7 +14,7 @@ import trio
 from chaos.checkers import cluster, messages
 from chaos.checkers.linear import linearizable
 from chaos.checkers.streams import streams
-from chaos.history import Event, Fault, History, Replica, counts_of
+from chaos.history import Deliver, Event, Fault, History, Publish, Replica, counts_of
 from chaos.simulation import placements, removals
 from chaos.simulation.faults import KINDS, Nemesis, Planned, draw
 from chaos.simulation.network import Weather
@@ -37,6 +37,9 @@ SERVING_S: Final = 20.0
 """How long a cluster that was killed whole may take to serve clients on all nodes."""
 EQUAL_S: Final = 10.0
 OBJECTS: Final = ("m0", "m1")
+WRITTEN: Final = "q1"
+"""The queue that has `x-durability: written` in some seeds."""
+OF_A_MAJORITY: Final = ("kill-two", "outage")
 
 
 @dataclass(frozen=True)
@@ -47,6 +50,8 @@ class Plan:
     stream: who uses a stream; None: there is none.
     installs: which nodes have an older program, and when they get the present one.
     placement: where copies move while faults happen; None: all nodes have all, or they stay.
+    has_written: whether the queue `WRITTEN` doesn't wait for disks. It shares its log with the
+        other queue, which must keep all promises.
     """
 
     seed: int
@@ -61,6 +66,13 @@ class Plan:
     stream: StreamPlan | None = None
     installs: tuple[Install, ...] = ()
     placement: placements.Placement | None = None
+    has_written: bool = False
+
+    @property
+    def may_lose(self) -> bool:
+        """Whether the faults are more than the queue `WRITTEN` promises to survive."""
+        kinds = [fault.kind for fault in self.faults]
+        return self.has_written and (len(kinds) > 1 or any(kind in OF_A_MAJORITY for kind in kinds))
 
 
 @dataclass
@@ -116,8 +128,16 @@ def plan(seed: int, *, kinds: tuple[str, ...] = KINDS, nodes: int | None = None)
         return drawn
     placement = placements.draw(seed, horizon_s=horizon_s, is_certain=kinds != KINDS)
     if placement is None:
-        return drawn
+        return _with_written(drawn) if kinds == KINDS else drawn
     return replace(drawn, nodes=placement.nodes, faults=placement.faults, placement=placement)
+
+
+def _with_written(drawn: Plan) -> Plan:
+    """Give one plan in five a queue that doesn't wait for disks; half of these keep one fault."""
+    chance = Random(f"written/{drawn.seed}").random()
+    if chance < 0.1:
+        return replace(drawn, has_written=True, faults=drawn.faults[:1], installs=())
+    return replace(drawn, has_written=chance < 0.2)
 
 
 def _with(removal: removals.Removal | None, faults: list[Planned]) -> tuple[Planned, ...]:
@@ -154,10 +174,21 @@ def simulate(plan: Plan, *, show: Callable[[str], None] | None = None) -> Result
         show=show,
     )
     simulated_s, problems, counts = ends[0]
-    problems += judge(history.events)
+    problems += judge(_without_written(history.events) if plan.may_lose else history.events)
     counts += counts_of(history.events)
     counts.update("faults" for event in history.events if isinstance(event, Fault))
     return Result(plan, problems, trace.digest, simulated_s, counts, history)
+
+
+def _without_written(events: Sequence[Event]) -> list[Event]:
+    """Return a history without the messages of the queue `WRITTEN`."""
+    kept: list[Event] = []
+    for event in events:
+        if isinstance(event, Publish):
+            kept.append(replace(event, queues=tuple(q for q in event.queues if q != WRITTEN)))
+        elif not (isinstance(event, Deliver) and event.queue == WRITTEN):
+            kept.append(event)
+    return kept
 
 
 def judge(events: Sequence[Event]) -> Iterator[str]:
@@ -183,6 +214,10 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
     if plan.placement is not None:
         world.machines = plan.placement.machines
         world.replace_after_s = placements.REPLACE_AFTER_S
+    if plan.has_written:
+        clients.arguments[WRITTEN] = {"x-durability": "written"}
+        world.ledger.may_lose = plan.may_lose
+        world.share_one_log()
     world.start()
     if not await _all_serve(world, within_s=SERVING_S):
         return ["the cluster does not begin to serve clients"]
@@ -268,10 +303,11 @@ async def drain(
     """Let the consumers take all that is left, and end; longer than `DRAIN_S` nobody waits."""
     clients.is_draining = True
     world.trace("draining")
+    judged = _without_written if world.ledger.may_lose else list
     await until(
         lambda: (
             _are_empty(world)
-            and not any(messages.lost(history.events))
+            and not any(messages.lost(judged(history.events)))
             and (stream is None or stream.are_caught_up)
         ),
         within_s=DRAIN_S,

@@ -31,6 +31,7 @@ from chaos.simulation.network import CLIENTS
 from chaos.simulation.process import HERE, Process
 from chaos.simulation.world import AMQP_PORT, World
 from leveret.amqp import ContentReceived, MethodReceived, spec
+from leveret.amqp.fields import Value
 from leveret.transport import NodeId
 
 QUEUES: Final = ("q0", "q1")
@@ -66,6 +67,8 @@ class Clients:
         self.consuming = True
         self.is_draining = False
         """Consumers acknowledge at once and stay."""
+        self.arguments: dict[str, dict[str, Value]] = {}
+        """The arguments of each queue that has some."""
         self._addresses = 0
 
     # Setting up and looking.
@@ -92,9 +95,9 @@ class Clients:
                         spec.ExchangeDeclareOk,
                     )
                     for queue in QUEUES:
-                        await client.call(
-                            spec.QueueDeclare(queue=queue, durable=True), spec.QueueDeclareOk
-                        )
+                        arguments = self.arguments.get(queue, {})
+                        declare = spec.QueueDeclare(queue=queue, durable=True, arguments=arguments)
+                        await client.call(declare, spec.QueueDeclareOk)
                         await client.call(
                             spec.QueueBind(queue=queue, exchange=EXCHANGE), spec.QueueBindOk
                         )

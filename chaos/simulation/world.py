@@ -174,6 +174,12 @@ class World:
 
     # Life.
 
+    def share_one_log(self) -> None:
+        """Give the nodes only one shard, so that all queues are in one log; before `start`."""
+        self.groups = 2
+        for host in self.hosts.values():
+            host.shards = 1
+
     def start(self) -> None:
         """Switch all hosts on."""
         for host, machine in zip(self.hosts.values(), self.machines, strict=False):
@@ -297,6 +303,7 @@ class World:
             SimulatedDisk(self.rng(f"disk {number}"), faults=DiskFaults()),
             join=Address(self.hosts[by].address, PEER_PORT),
         )
+        host.shards = self.hosts[by].shards
         host.machine = self.machines[number - 1] if number <= len(self.machines) else ""
         self.hosts[NodeId(number)] = host
         self.nursery.start_soon(self._init_system, host)
@@ -362,6 +369,7 @@ class World:
 
     def leader(self, group: int) -> NodeId | None:
         """Return the node that leads a group by its own account, in the highest term if several."""
+        group %= self.groups
         leaders = [
             (replicas.groups[group].term, node)
             for node in self.nodes

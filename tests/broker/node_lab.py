@@ -71,6 +71,7 @@ class Group:
         *,
         is_urgent: bool = True,
         is_hasty: bool = False,
+        is_early: bool = False,
         needs: int = 1,
     ) -> None:
         self._pending.append((command, done))

@@ -61,6 +61,7 @@ class Batch(NamedTuple):
     sequence: contiguous from 1 within a boot.
     body: `commands` commands, each a length and its bytes.
     needs: the format that a program must know to apply it; kept a whole entry.
+    is_early: none of its commands has to wait for the disk (see `raft.early`); isn't stored.
     """
 
     node: NodeId
@@ -69,6 +70,7 @@ class Batch(NamedTuple):
     commands: int
     body: bytes
     needs: int = 1
+    is_early: bool = False
 
 
 new_batch: Final = partial(tuple.__new__, Batch)
@@ -155,7 +157,7 @@ def encode_entry(stamp_ms: int, batches: Sequence[Batch]) -> bytes:
     needs = max(map(_needs, batches), default=1)
     version = VERSION if needs == 1 else FORMATTED | needs
     parts = [_ENTRY.pack(version, stamp_ms, len(batches))]
-    for node, boot, sequence, commands, body, _ in batches:
+    for node, boot, sequence, commands, body, _, _ in batches:
         parts.append(_BATCH.pack(node, boot, sequence, commands, len(body)))
         parts.append(body)
     return b"".join(parts)
@@ -192,7 +194,7 @@ def decode_entry(payload: bytes, *, newest: int = NEWEST) -> Entry:
                     "the log entry is damaged: it contains a batch of commands that is longer "
                     "than the entry"
                 )
-            batches.append((new_batch((node, boot, sequence, commands, body, 1)), offset))
+            batches.append((new_batch((node, boot, sequence, commands, body, 1, False)), offset))
             offset += size
     except struct.error as error:
         raise BadEntry(

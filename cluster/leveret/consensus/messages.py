@@ -184,7 +184,7 @@ class ReadGrant(NamedTuple):
 class Submit(NamedTuple):
     """A batch for the leader's log (see `entries.Batch`).
 
-    On the wire it has two kinds: format 1 does not know `needs`.
+    On the wire it has three kinds: format 1 doesn't know `needs`, and format 3 not `is_early`.
     """
 
     boot: Number
@@ -192,6 +192,7 @@ class Submit(NamedTuple):
     commands: Number
     body: bytes
     needs: Positive = 1
+    is_early: bool = False
 
 
 class Resume(NamedTuple):
@@ -234,6 +235,27 @@ class Replies(NamedTuple):
     replies: tuple[object, ...]
 
 
+class AskHeld(NamedTuple):
+    """Asks whether the follower has the log up to `last_index`, on disk or not."""
+
+    term: Number
+    last_index: Number
+
+
+class Held(NamedTuple):
+    """The follower has the log up to `last_index`, but perhaps only in memory."""
+
+    term: Number
+    last_index: Number
+
+
+class ApplyEarly(NamedTuple):
+    """The follower may apply the log up to `last_index`, before its commit (see `raft.early`)."""
+
+    term: Number
+    last_index: Number
+
+
 Message = (
     Append
     | Reply
@@ -259,6 +281,9 @@ Message = (
     | Leads
     | Seek
     | Replies
+    | AskHeld
+    | Held
+    | ApplyEarly
 )
 
 FOR_THE_LOG = frozenset((Append, Reply))
@@ -289,18 +314,26 @@ _KINDS: dict[type[Message], int] = {
     Leads: 23,
     Seek: 24,
     Replies: 25,
+    AskHeld: 27,
+    Held: 28,
+    ApplyEarly: 29,
 }
 
 _SUBMIT_LATER = 22
 """A `Submit` that needs a later format than 1."""
+_SUBMIT_EARLY = 26
+_SUBMIT_DEFAULTS = {_KINDS[Submit]: (1, False), _SUBMIT_LATER: (False,)}
+"""The fields that these kinds lack on the wire."""
 
 
 def to_wire(group: int, message: Message) -> tuple[object, ...]:
     """Return the flat tuple that the transport packs: group, kind, then the fields."""
     if isinstance(message, Submit):
+        if message.is_early:
+            return (group, _SUBMIT_EARLY, *message)
         if message.needs > 1:
-            return (group, _SUBMIT_LATER, *message)
-        return (group, _KINDS[Submit], *message[:-1])
+            return (group, _SUBMIT_LATER, *message[:-1])
+        return (group, _KINDS[Submit], *message[:-2])
     return (group, _KINDS[type(message)], *message)
 
 
@@ -359,7 +392,7 @@ _PARSERS: dict[type[Message], tuple[int, _Parser]] = {Append: (7, _append), Repl
 """Of most of all messages: a general one takes half as long again."""
 
 _TYPES: dict[object, type[Message]] = {number: kind for kind, number in _KINDS.items()}
-_TYPES[_SUBMIT_LATER] = Submit
+_TYPES[_SUBMIT_LATER] = _TYPES[_SUBMIT_EARLY] = Submit
 
 
 def _check(message: Message) -> None:
@@ -398,8 +431,7 @@ def parse(payload: object) -> tuple[int, Message]:
                 f"a message of type {number} has the wrong number of fields: {len(fields)}"
             )
         return group, parser(fields)
-    if number == _KINDS[Submit]:
-        fields += (1,)  # it does not know `needs`
+    fields += _SUBMIT_DEFAULTS.get(number, ())
     try:
         message = convert(fields, kind, builtin_types=(bytes,))
         _check(message)

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
+import trio
+
 from leveret.storage.cache import CommandCache
 from leveret.storage.errors import LogViolation, NoSuchEntry
 from leveret.storage.gate import Gate
@@ -19,6 +21,8 @@ from leveret.storage.records import PAYLOAD_BYTES_MAX, Kind, Record, new_record
 from leveret.storage.table import UNWRITTEN, EntryTable, Row
 
 _TERM_MAX = (1 << 32) - 1
+_COMMIT_WITHIN_S = 5.0
+_LOOK_EVERY_S = 0.01
 
 
 class Sink(Protocol):
@@ -89,6 +93,8 @@ class GroupLog:
         entries whose commands are still needed. Those stay readable below `first_index` too.
         An index once left out must never come back. None: everything is needed.
     gate: closed while groups are ahead of the disk.
+    early_index: the machine may apply entries up to this one before they are committed.
+    is_taken_back: the log has lost such an entry, so the machine's state is void.
     """
 
     def __init__(self, number: int, sink: Sink) -> None:
@@ -99,6 +105,9 @@ class GroupLog:
         self.term = 0
         self.voted_for: int | None = None
         self.commit_index = 0
+        self.early_index = 0
+        self.is_taken_back = False
+        self._takebacks = 0
         self.live: Callable[[], Iterable[int]] | None = None
         self.left_through = 0
         """The newest segment that holds, for nobody, what this node had of a group that it left."""
@@ -278,7 +287,28 @@ class GroupLog:
         self._unwritten[index] = record
         self._buffer(record)
 
+    def begin_again(self) -> None:
+        """Note that the machine starts again from what is committed, after `is_taken_back`."""
+        self.is_taken_back, self.early_index = False, 0
+
     # What readers ask
+
+    async def wait_committed(self) -> bool:
+        """Wait until the early entries in the machine's present state are committed and durable.
+
+        Call it before you store anything that depends on this state.
+        Returns False if they are lost, or if it takes too long.
+        """
+        if self.is_taken_back:
+            return False
+        index, takebacks = self.early_index, self._takebacks
+        for _ in range(int(_COMMIT_WITHIN_S / _LOOK_EVERY_S)):
+            if takebacks != self._takebacks:
+                break
+            if index <= min(self.commit_index, self.durable_index):
+                return True
+            await trio.sleep(_LOOK_EVERY_S)
+        return False
 
     def __contains__(self, index: int) -> bool:
         """Whether `command_at(index)` has an answer."""
@@ -426,6 +456,10 @@ class GroupLog:
         return record
 
     def _forget_from(self, index: int) -> None:
+        if index <= self.early_index:
+            self.is_taken_back |= self.early_index > self.commit_index
+            self._takebacks += 1
+            self.early_index = 0
         self._latest = None
         if self._unwritten:
             for at in [at for at in self._unwritten if at >= index and self.table.find(at) >= 0]:

@@ -116,6 +116,8 @@ async def _forget_dead(log: GroupLog) -> None:
     live = frozenset(log.live())
     indexes = log.table.indexes
     older = indexes[: bisect_left(indexes, log.first_index)]
+    if not await log.wait_committed():
+        return  # what an early entry has settled may become live again
     chosen: list[bool] = []
     for start in range(0, len(older), _ROWS_A_SLICE):
         chosen += [index in live for index in older[start : start + _ROWS_A_SLICE]]

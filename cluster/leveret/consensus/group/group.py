@@ -30,6 +30,7 @@ from leveret.consensus.messages import (
     Message,
     StatePart,
 )
+from leveret.consensus.raft import early
 from leveret.consensus.raft.vouching import Vouching
 from leveret.consensus.snapshots.retention import STEP_BYTES
 from leveret.consensus.state.sessions import Done
@@ -123,6 +124,7 @@ class Group(Actor[GroupMessage]):
         *,
         is_urgent: bool = True,
         is_hasty: bool = False,
+        is_early: bool = False,
         needs: int = 1,
     ) -> None:
         """Have the machine of every member apply `command`, once and in order of submission.
@@ -131,14 +133,18 @@ class Group(Actor[GroupMessage]):
             the next tick, which saves it an entry and a sync of its own.
         is_hasty: on a node without others it does not wait for company while the disk syncs, for
             somebody is to hear of it before the disk has it.
+        is_early: in a cluster, members may apply it as soon as a majority has it in memory. Then
+            it can be lost after `done`, if these members crash at the same time.
         done: called on the loop with this node's reply once this node has applied it; must not
             raise. Never called if the process ends first, which tells nothing of the command.
         command: not empty, and no larger than `COMMAND_BYTES_MAX`.
         needs: the format that it takes, should it be later than the agreed one.
         """
         assert 0 < len(command) <= COMMAND_BYTES_MAX, "empty, or too large for a message"
-        needs = max(needs, self.member.formats.agreed())
-        self.member.outbox.add(command, done, is_urgent=is_urgent, needs=needs)
+        agreed = self.member.formats.agreed()
+        is_early &= agreed >= early.FORMAT
+        needs = max(needs, agreed)
+        self.member.outbox.add(command, done, is_urgent=is_urgent, is_early=is_early, needs=needs)
         self.member.is_hasty |= is_hasty
         (self.wake if is_urgent else self.rouse)()
 
@@ -337,7 +343,8 @@ class Group(Actor[GroupMessage]):
             return member.install_and_work()
         if member.is_leaving:
             return member.leave_and_work()
-        if member.must_look or member.engine.is_role_new or not member.engine.is_idle:
+        is_new = member.must_look or member.engine.is_role_new or member.log.is_taken_back
+        if is_new or not member.engine.is_idle:
             member.work()
         else:
             member.tell_peers()

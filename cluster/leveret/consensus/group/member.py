@@ -24,9 +24,12 @@ from leveret.consensus.group.visitors import Visit, forget
 from leveret.consensus.membership import Configuration
 from leveret.consensus.messages import (
     INDEX_MAX,
+    ApplyEarly,
+    AskHeld,
     EntriesPart,
     FetchEntries,
     FetchState,
+    Held,
     Leads,
     Message,
     Offer,
@@ -181,18 +184,22 @@ class Member:
             resting=Resting(number, vouching),
         )
 
-        snapshot = snapshots.newest()
+        self._load()
+        # Only now, as storage demands: the machine's state is that of the log.
+        log.live = machine.live_entries
+
+    def _load(self) -> None:
+        """Compute the state from the newest snapshot, and from what is committed after it."""
+        snapshot = self._snapshots.newest()
         if snapshot is None:
             self._renew_engine(None, Configuration())
         else:
-            finish_install(log, snapshot)
+            finish_install(self.log, snapshot)
             manifest = Manifest.decode(snapshot.state)
             mark = SnapshotMark(snapshot.index, snapshot.term, snapshot.prev_term)
-            check_continues(log, mark)  # before the machine's state is touched
+            check_continues(self.log, mark)  # before the machine's state is touched
             self._restore(mark, manifest, len(snapshot.state))
             self._renew_engine(mark, manifest.configuration)
-        # Only now, as storage demands: the machine's state is that of the log.
-        log.live = machine.live_entries
 
     # Who leads.
 
@@ -239,6 +246,8 @@ class Member:
         self.visitors.is_due |= self.engine.configuration is not members
         now_s, stall_s = self._now_s(), self.config.stall_s
         self.outbox.tick(now_s, stall_s)
+        if not self.log.is_taken_back:
+            self.outbox.committed(self.log.commit_index)
         self.reads.tick(self.engine, now_s, stall_s)
         self.lender.forget(now_s)
 
@@ -248,6 +257,8 @@ class Member:
             case Submit():
                 if self.engine.is_ready:
                     self.submissions.offer(Batch(sender, *message))
+            case AskHeld() | Held() | ApplyEarly():
+                self.engine.step_early(sender, message)
             case Resume(term, boot, sequence):
                 if term >= self.engine.term and sender == self._leader:
                     self.outbox.rewind(sequence if boot == self._boot else 0)
@@ -292,6 +303,8 @@ class Member:
     def work(self) -> None:
         """Do all that can be done now; come back if entries are left to apply."""
         self.must_look = False
+        if self.log.is_taken_back:
+            self._take_back()
         engine, submissions = self.engine, self.submissions
         is_more = engine.advance()
         # Most of the time most of this has nothing to do, which costs no call to find out.
@@ -317,6 +330,24 @@ class Member:
         self._tell()
         if is_more:
             self.wake()
+
+    def _take_back(self) -> None:
+        """Undo the early entries that the log has lost, and submit this node's part again."""
+        log.warning(
+            "messages with `x-durability: written` were confirmed, but a majority of the nodes may "
+            "not have them any more; this node sends those of its own clients again",
+            extra={"group": self.number},
+        )
+        self.log.begin_again()
+        self.installing.give_up()
+        self.applied.forget()
+        self._load()
+        self.applied.is_computed_again = True
+        self._applied_seen = 0
+        self.outbox.take_back()
+        # Of the batches that the snapshot contains, nobody here knows the replies.
+        boot, sequence = self.applied.sessions.position(self._node)
+        self.submissions.answered(boot, sequence - len(self.applied.completed), ())
 
     def _wait_at_gate(self) -> None:
         """Have what comes while the disk is busy go together: no sooner would it be durable."""
@@ -385,8 +416,9 @@ class Member:
         is_applied = self._applied_seen != applied_index
         if is_applied:
             if self.applied.completed:
+                early_index = applied_index if applied_index > self.log.commit_index else 0
                 for sequence, replies in self.applied.take_completed():
-                    self.submissions.applied(sequence, replies)
+                    self.submissions.applied(sequence, replies, early_index)
             if self.visitors.nodes:
                 self.visitors.answer()
             self._applied_seen = applied_index
@@ -404,17 +436,22 @@ class Member:
     # Snapshots, and the log before them.
 
     def is_snapshot_due(self) -> bool:
-        """Whether enough was applied since the last snapshot, and the log is durable so far."""
+        """Whether enough was applied since the last snapshot, and one can be taken now."""
         is_due = self.retention.is_due(self.applied.entries, self.applied.size_bytes)
-        return is_due and self.log.durable_index >= self.engine.applied_index
+        return is_due and self._may_take_snapshot
+
+    @property
+    def _may_take_snapshot(self) -> bool:
+        """A snapshot must not run ahead of the durable log; for early entries, its saving waits."""
+        return self.engine.applied_index <= max(self.log.durable_index, self.log.early_index)
 
     def take_snapshot(self) -> tuple[SnapshotMark, bytes] | None:
-        """Return the state and where it was taken; None before the first entry.
+        """Return the state and where it was taken; None if that isn't possible now.
 
-        A snapshot must not run ahead of the durable log: see `is_snapshot_due`.
+        Save it only if `GroupLog.wait_committed`, called right after this, returns True.
         """
         index = self.engine.applied_index
-        if index <= self.log.first_index or index > self.log.durable_index:
+        if index <= self.log.first_index or not self._may_take_snapshot:
             return None
         mark = SnapshotMark(index, self.log.term_at(index), self.log.term_at(index - 1))
         size_bytes = self.applied.size_bytes

@@ -28,7 +28,7 @@ from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
 
-_node_of = attrgetter("node")
+_node_of, _is_early = attrgetter("node"), attrgetter("is_early")
 
 SLOWER: Final = 20
 """One part of so many of the time that passes is left out while a group's time is ahead."""
@@ -160,7 +160,12 @@ class Submissions:
             if not is_last and not intake.is_worth_an_entry(self.in_flight):
                 break
             batches = intake.take()
-            is_taken = engine.propose(encode_entry(self._stamps.now_ms(), batches))
+            # A node without a vote couldn't send its batch again, if the entry were lost.
+            is_early = all(map(_is_early, batches)) and all(
+                batch.node in engine.configuration.voters for batch in batches
+            )
+            payload = encode_entry(self._stamps.now_ms(), batches)
+            is_taken = engine.propose(payload, is_early=is_early)
             assert is_taken, "a ready leader without a transfer refused an entry"
             self.in_flight += 1
             # What the catalog's group decides counts on all nodes, at once.
@@ -179,9 +184,10 @@ class Submissions:
         if replies and boot == self.outbox.boot:
             self.applied(sequence, replies)
 
-    def applied(self, sequence: int, replies: Iterable[object]) -> None:
+    def applied(self, sequence: int, replies: Iterable[object], early_index: int = 0) -> None:
         """Tell the outcome of this node's batch, unless the leader has done so before."""
-        for then, reply in zip(self.outbox.applied(sequence, self._now_s()), replies, strict=False):
+        waiting = self.outbox.applied(sequence, self._now_s(), early_index)
+        for then, reply in zip(waiting, replies, strict=False):
             then(reply)
 
 

@@ -27,8 +27,9 @@ from leveret.consensus.entries import (
 )
 from leveret.consensus.errors import BadSnapshot, ConsensusError, MachineFailed
 from leveret.consensus.membership import Configuration, Configurations, differ_by_one
-from leveret.consensus.messages import Beat, Heard, Message, TimeoutNow
+from leveret.consensus.messages import ApplyEarly, AskHeld, Beat, Heard, Held, Message, TimeoutNow
 from leveret.consensus.raft.core import CoreJournal, SyncObj, reading
+from leveret.consensus.raft.early import Early
 from leveret.consensus.raft.elections import Elections
 from leveret.consensus.raft.guard import Durability, Guard
 from leveret.consensus.raft.vouching import Resting, Vouching
@@ -94,7 +95,7 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
 class Engine:
     """See the module.
 
-    apply: called with index and payload of each committed entry, in order, once a process;
+    apply: called with index and payload of each committed or early entry, in order, once;
         configurations are the engine's own and left out.
     now_s: a monotonic clock.
     is_congested: whether so much is on its way to a node that it gets no entries now.
@@ -183,6 +184,7 @@ class Engine:
         self._journal = CoreJournal(log, self._configurations)
         self._core = SyncObj(node, log, self._journal, self._guard, self._note_role)
         self._guard.attach(self._core)
+        self._early = Early(node, log, self._guard)
         self._set_clock()
         # First all is applied that is known to be committed, so that no vote is asked for or given
         # by an old configuration.
@@ -246,12 +248,17 @@ class Engine:
 
     # Input.
 
-    def propose(self, payload: bytes) -> bool:
+    def propose(self, payload: bytes, *, is_early: bool = False) -> bool:
         """Append an entry if this member is a ready leader, else return False.
 
         The entry may still be lost with the leadership; only `apply` tells that it is not.
+
+        is_early: members may apply it as soon as a majority has it in memory (see `early`).
         """
-        return self._propose(seal(payload))
+        is_taken = self._propose(seal(payload))
+        if is_early and is_taken and not self.is_alone:
+            self._early.proposed(len(payload))
+        return is_taken
 
     def propose_configuration(self, configuration: Configuration) -> bool:
         """Append a configuration if this member is a ready leader and the last one is committed.
@@ -294,6 +301,11 @@ class Engine:
             self.is_role_new = True
         if self._configurations.latest is not self._links.configuration:
             self._mind_configuration()
+
+    def step_early(self, sender: NodeId, message: AskHeld | Held | ApplyEarly) -> None:
+        """Take a message of a peer about early entries."""
+        self._early.receive(sender, message)
+        self._is_due |= not isinstance(message, AskHeld)
 
     def connected(self, node: NodeId, incarnation: int) -> None:
         """A link is up; nothing of an older link arrives any more."""
@@ -357,13 +369,13 @@ class Engine:
     def begin_read(self) -> tuple[int, int] | None:
         """As a ready leader, begin to make sure that it leads; else return None.
 
-        Returns a number, and the index up to which everything lies that is committed now. Once
+        Returns a number, and the index of the last entry that anybody may have applied. Once
         `confirmed_read` has reached the number, in the same term, that is certain.
         """
         if not self.is_ready:
             return None
         self._set_clock()
-        return self._replication.begin_round(), self._core.commit_index
+        return self._replication.begin_round(), max(self._core.commit_index, self.applied_index)
 
     @property
     def confirmed_read(self) -> int:
@@ -402,7 +414,8 @@ class Engine:
             and commit < self._log.durable_index
             and (self.is_alone or self._replication.is_beyond(commit))
         )
-        return self._may_commit or self._is_due or self.applied_index < commit
+        last = max(commit, self._log.early_index)
+        return self._may_commit or self._is_due or self.applied_index < last
 
     def advance(self) -> bool:
         """Append, commit, apply and answer as far as possible now.
@@ -424,6 +437,8 @@ class Engine:
         if self._may_commit:
             self._is_due = True
             core.tick()
+        if self._early.sizes:
+            self._early.decide()
         is_more = self._apply_committed()
         if core.is_leader and not self.is_ready:
             # The first entry of a leader's own term is its no-op.
@@ -435,18 +450,21 @@ class Engine:
                 self._mind_transfer()
             if self._replication.followers:
                 self._replication.feed(self.applied_index)
+                if self._early.sizes:
+                    self._early.tell()
             else:
                 self._replication.find_safe_index(self.applied_index)
         self._is_due = False
         return is_more
 
     def _apply_committed(self) -> bool:
-        """Apply what is committed; whether there is more."""
-        core, log = self._core, self._log
+        """Apply what is committed or may be applied early; return whether there is more."""
+        log = self._log
+        last = max(self._core.commit_index, log.early_index)
         for _ in range(SLICES_MAX):
-            if self.applied_index >= core.commit_index:
+            if self.applied_index >= last:
                 return False
-            start, stop = self.applied_index + 1, core.commit_index + 1
+            start, stop = self.applied_index + 1, last + 1
             for command, index, _ in log.entries(start, stop, bytes_max=SLICE_BYTES_MAX):
                 if holds_configuration(command):
                     # Noted when it was appended, unless that was before this process.
@@ -454,7 +472,7 @@ class Engine:
                 elif command != NO_OP:
                     self._apply(index, payload_of(command))
                 self.applied_index = index
-        return self.applied_index < core.commit_index
+        return self.applied_index < last
 
     def _apply(self, index: int, payload: bytes) -> None:
         try:
@@ -474,6 +492,7 @@ class Engine:
         self.is_ready = False
         self.is_role_new = self._is_due = True
         self.transferring_to = None
+        self._early.sizes.clear()
         if self._core.is_leader:
             self._replication.begin()
 

@@ -26,6 +26,8 @@ class Follower:
     is_lost: it lacks what is trimmed here, and gets nothing until it has installed a snapshot.
     commit_index, safe_index: what it was told last.
     awaits_index: until this is committed somebody there waits to hear of it.
+    asked_index, held_index, early_index: up to which entry the leader has asked it, it holds the
+        log in memory, and it may apply the log (see `early`).
     heard, heard_s: the last round of beats that it answered, and when it last said anything.
     beats: sent since it said anything.
     beats_in_row: sent since the last append.
@@ -34,12 +36,15 @@ class Follower:
 
     __slots__ = (
         "_first",
+        "asked_index",
         "awaits_index",
         "beats",
         "beats_in_row",
         "commit_index",
+        "early_index",
         "heard",
         "heard_s",
+        "held_index",
         "in_flight",
         "in_flight_bytes",
         "is_lost",
@@ -81,6 +86,7 @@ class Follower:
     def go_on(self, index: int) -> None:
         """Send the log behind `index`, whatever was under way."""
         self.position = index
+        self.asked_index = self.held_index = self.early_index = 0
         self.reset_sequence = self.sequence
         self.in_flight: deque[tuple[int, int]] = deque()
         self.in_flight_bytes = 0
@@ -97,6 +103,15 @@ class Follower:
     def must_hear(self, commit_index: int) -> bool:
         """Whether somebody there waits for a commit that it was not told of."""
         return commit_index != self.commit_index < self.awaits_index
+
+    def hears_early(self, index: int) -> bool:
+        """Return whether somebody there waits for early entries up to `index`; they are told."""
+        if max(self.early_index, self.commit_index) >= min(index, self.awaits_index):
+            return False
+        self.early_index = index
+        if self.awaits_index <= index:
+            self.awaits_index = 0  # the commit can come with the next entry
+        return True
 
     def knows(self, last_index: int, commit_index: int, safe_index: int) -> bool:
         """Whether it was told all this, has acknowledged the log, and answers."""

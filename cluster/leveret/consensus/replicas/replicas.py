@@ -23,6 +23,8 @@ from leveret.consensus.group.member import Member
 from leveret.consensus.membership import Configuration, Members, voting
 from leveret.consensus.messages import (
     Append,
+    ApplyEarly,
+    AskHeld,
     Beat,
     EntriesPart,
     FetchEntries,
@@ -60,6 +62,8 @@ _PREFIXES: dict[type[Message], str] = {
     # Behind the entries that were sent before.
     Offer: LOG,
     Leads: LOG,
+    AskHeld: LOG,
+    ApplyEarly: LOG,
 }
 
 BEATS = "beats"

@@ -113,5 +113,7 @@ class Saving:
         """Take that of one group, due or not."""
         member = self._groups[number].member
         taken = member.take_snapshot()
-        if taken is not None and await self._stores[number].save(*taken):
+        if taken is None or not await member.log.wait_committed():
+            return
+        if await self._stores[number].save(*taken):
             member.snapshot_saved(taken[0])

@@ -201,25 +201,36 @@ class Outbox:
         self._node = node
         self.boot = boot
         self._needs = 1
-        self._open: deque[tuple[bytes, Done]] = deque()
+        self._open: deque[tuple[bytes, Done, bool]] = deque()
         self._open_bytes = 0
         self._is_urgent = False
         # Invariant: contiguous sequences; those up to `_sent` went to the present leader.
         self._pending: deque[_Pending] = deque()
+        self._uncommitted: deque[tuple[int, _Pending]] = deque()
+        """Batches that were applied early, each with the entry after whose commit it is safe."""
         self._last_sequence = 0
         self._sent = 0
         self._progress_s = 0.0
         self.pending_bytes = 0
         self.is_alone = False
 
-    def add(self, command: bytes, done: Done, *, is_urgent: bool = True, needs: int = 1) -> None:
+    def add(
+        self,
+        command: bytes,
+        done: Done,
+        *,
+        is_urgent: bool = True,
+        is_early: bool = False,
+        needs: int = 1,
+    ) -> None:
         """Keep a command; it goes with the next batch, which one that is urgent calls for.
 
+        is_early: it doesn't have to wait for the disk.
         needs: the format that it takes, and from now on all that follows, as formats never go back.
         """
         self._needs = max(self._needs, needs)
         self._is_urgent |= is_urgent
-        self._open.append((command, done))
+        self._open.append((command, done, is_early))
         size = len(command) + COMMAND_HEAD_SIZE
         self._open_bytes += size
         self.pending_bytes += size
@@ -237,7 +248,7 @@ class Outbox:
     @property
     def is_empty(self) -> bool:
         """Whether nothing is on its way, or waits to be."""
-        return not self._open and not self._pending
+        return not (self._open or self._pending or self._uncommitted)
 
     @property
     def has_unsent(self) -> bool:
@@ -297,28 +308,31 @@ class Outbox:
     def _seal(self) -> None:
         commands: list[bytes] = []
         done: list[Done] = []
-        size = 0
+        size, is_early = 0, True
         while self._open:
-            command, then = self._open[0]
+            command, then, may_be_early = self._open[0]
             more = len(command) + COMMAND_HEAD_SIZE
             if commands and size + more > BATCH_BYTES_MAX:
                 break
             self._open.popleft()
             commands.append(command)
             done.append(then)
+            is_early &= may_be_early
             size += more
         self._open_bytes -= size
         self._is_urgent &= bool(self._open)
         self._last_sequence += 1
         body = encode_commands(commands)
-        count = len(commands)
-        batch = new_batch((self._node, self.boot, self._last_sequence, count, body, self._needs))
+        origin = self._node, self.boot, self._last_sequence
+        batch = new_batch((*origin, len(commands), body, self._needs, is_early))
         self._pending.append(_Pending(batch, done, size))
 
-    def applied(self, sequence: int, now_s: float) -> list[Done]:
+    def applied(self, sequence: int, now_s: float, early_index: int = 0) -> list[Done]:
         """Drop the oldest batch, which is applied now; return whom to tell.
 
         Nobody, if the leader has told the outcome before this node applied it.
+
+        early_index: if it was applied early, it is kept until this entry is committed.
         """
         if not self._pending or self._pending[0].batch.sequence > sequence:
             return []
@@ -327,7 +341,24 @@ class Outbox:
         self._sent = max(self._sent, sequence)
         self._progress_s = now_s
         self.pending_bytes -= pending.size
+        if early_index:
+            self._uncommitted.append((early_index, _Pending(pending.batch, [], pending.size)))
+        else:
+            self._uncommitted.clear()
         return pending.done
+
+    def committed(self, index: int) -> None:
+        """Drop the batches that were applied early and are committed by now."""
+        while self._uncommitted and self._uncommitted[0][0] <= index:
+            self._uncommitted.popleft()
+
+    def take_back(self) -> None:
+        """Send the batches that were applied early again, since the log may have lost them."""
+        while self._uncommitted:
+            _, pending = self._uncommitted.pop()
+            self._pending.appendleft(pending)
+            self.pending_bytes += pending.size
+        self.rewind()
 
     def skipped(self, boot: int, sequence: int, now_s: float) -> list[Done]:
         """Drop the batches of `boot` up to `sequence`, applied elsewhere; return whom to tell."""

@@ -104,9 +104,11 @@ class Intake:
             command = machine.enqueue_numbered(self._uid, records, origins_of(runs))
         else:
             command = machine.enqueue(self._uid, records)
+        is_early = not features.waits_for_sync
         # Only of one message: more would be many small entries instead of a large one.
-        is_hasty = len(records) == 1 and (self.is_hasty or not features.waits_for_sync)
-        self._log.submit(command, partial(self._stored, runs), is_hasty=is_hasty)
+        is_hasty = len(records) == 1 and (self.is_hasty or is_early)
+        stored = partial(self._stored, runs)
+        self._log.submit(command, stored, is_hasty=is_hasty, is_early=is_early)
 
     def _stored(self, runs: list[PublishRun], reply: object) -> None:
         features = self.features
@@ -144,7 +146,8 @@ class Intake:
 
         # No client hears of it; should it be lost with this node, the messages come again.
         ended = (lambda _: None) if lead is None else lead.ends(sequences)
-        self._log.submit(machine.settle(self._uid, to_ranges(sequences)), ended, is_urgent=False)
+        command = machine.settle(self._uid, to_ranges(sequences))
+        self._log.submit(command, ended, is_urgent=False, is_early=not self.features.waits_for_sync)
 
 
 def origins_of(runs: Iterable[PublishRun]) -> list[Origin]:

@@ -59,11 +59,13 @@ class QueueLog(Protocol):
         *,
         is_urgent: bool = True,
         is_hasty: bool = False,
+        is_early: bool = False,
     ) -> None:
         """Have `command` applied once, in order of submission; `done` gets the reply.
 
         is_urgent: False if nobody waits for it, so that it may go with what comes later.
         is_hasty: somebody hears of it before the disk has it, where that can be.
+        is_early: in a cluster, it is applied as soon as a majority has it in memory.
         """
 
     def state(self, uid: int) -> QueueState | None:

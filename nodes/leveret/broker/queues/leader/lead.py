@@ -261,7 +261,8 @@ class Lead:
 
     def _drop(self, sequences: Sequence[int], *, is_urgent: bool = True) -> None:
         command = machine.settle(self.uid, to_ranges(sequences))
-        self._log.submit(command, self.ends(sequences), is_urgent=is_urgent)
+        is_early = not self._features.waits_for_sync
+        self._log.submit(command, self.ends(sequences), is_urgent=is_urgent, is_early=is_early)
 
     def ends(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that messages end by the next command; return what to call when it is applied."""

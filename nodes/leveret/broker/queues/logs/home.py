@@ -58,9 +58,10 @@ class HomeLog:
         *,
         is_urgent: bool = True,
         is_hasty: bool = False,
+        is_early: bool = False,
     ) -> None:
         """Apply `command` now, urgent or not."""
-        del is_urgent, is_hasty
+        del is_urgent, is_hasty, is_early
         self._index += 1
         self._entries[self._index] = command
         self.kept_bytes += len(command)
@@ -158,9 +159,10 @@ class AwayLog:
         *,
         is_urgent: bool = True,
         is_hasty: bool = False,
+        is_early: bool = False,
     ) -> None:
         """Have the home node apply `command`; one that is not urgent may be said twice."""
-        del is_hasty
+        del is_hasty, is_early
         self._submit(_Waiting(command, done, is_urgent))
 
     def _submit(self, waiting: _Waiting) -> None:

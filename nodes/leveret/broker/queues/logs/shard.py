@@ -41,6 +41,7 @@ class ReplicatedGroup(Protocol):
         *,
         is_urgent: bool = True,
         is_hasty: bool = False,
+        is_early: bool = False,
     ) -> None:
         """Have the command applied once, in order of submission."""
 
