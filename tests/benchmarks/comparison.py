@@ -43,6 +43,7 @@ LOADS = (
     Load("one node, window 1,000", window=1_000),
     Load("one node, transient, 100 B, no acknowledgements", window=0, size=100, is_durable=False),
     Load("three nodes, window 1", nodes=3),
+    Load("three nodes, window 1, x-durability: written", nodes=3, is_synced=False),
     Load("three nodes, window 100", nodes=3, window=100),
     Load("three nodes, window 1,000", nodes=3, window=1_000),
     Load("three nodes, 1,000 a second", nodes=3, window=1_000, rate=1_000),
@@ -162,9 +163,9 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
         "acknowledged.\n"
         "The window is the number of messages that can wait for their confirms at the same time.\n"
         "On one node, RabbitMQ used a classic queue, which confirms messages before they are on "
-        "disk. Leveret does the same in the row with "
-        "[`x-durability: written`](amqp.md#arguments-of-a-queue). "
-        "On three nodes, RabbitMQ used a quorum queue.\n"
+        "disk. Leveret does the same in the row for one node with "
+        "[`x-durability: written`](amqp.md#durability). "
+        "On three nodes, RabbitMQ used a quorum queue, which always waits for the disks.\n"
         "The rows with ÷ show Leveret's figure divided by RabbitMQ's."
     )
     alternative = "Bars for each load: messages a second, and the median time to a delivery"

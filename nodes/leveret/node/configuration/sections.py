@@ -433,8 +433,8 @@ class StorageSection:
     )
     durability: str = TEXT(
         "synced",
-        "When a node without a cluster confirms and delivers messages: `synced` once they are on"
-        " disk, `written` without waiting for the disk. A policy or the argument `x-durability` of"
+        "With `synced`, confirms and deliveries wait until a message is on disk. With `written`,"
+        " they don't wait for the disk. A policy or the argument `x-durability` of"
         " a queue overrides this value.",
         choices=("synced", "written"),
     )
