@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
     from chaos.simulation.world import World
 
-OLD: Final = NEWEST_FORMAT - 1
+OLD_FORMATS: Final = range(2, NEWEST_FORMAT)
+"""What older programs know. The one of format 1 isn't simulated."""
 LOOK_S: Final = 0.05
 
 
@@ -42,13 +43,14 @@ def draw_installs(seed: int, *, nodes: int, horizon_s: float) -> tuple[Install, 
     rng = Random(f"upgrade/{seed}")
     if rng.random() >= 1 / 4:
         return ()
+    old_format = OLD_FORMATS[seed % len(OLD_FORMATS)]
     old = rng.sample(range(1, nodes + 1), rng.randint(1, nodes))
     times = sorted(round(rng.uniform(0.2, horizon_s), 3) for _ in range(len(old) + 2))
     steps = [(node, NEWEST_FORMAT) for node in old]
     if len(old) > 1 and rng.random() < 1 / 2:
-        steps[1:1] = [(old[0], OLD), (old[0], NEWEST_FORMAT)]
+        steps[1:1] = [(old[0], old_format), (old[0], NEWEST_FORMAT)]
     return (
-        *(Install(0.0, node, OLD) for node in old),
+        *(Install(0.0, node, old_format) for node in old),
         *(Install(at_s, node, known) for at_s, (node, known) in zip(times, steps, strict=False)),
     )
 

@@ -41,6 +41,23 @@ async def test_a_segment_goes_when_nothing_in_it_is_live_or_untrimmed(
         assert command(300) == log.command_at(300)
 
 
+async def test_what_an_early_entry_has_settled_stays_until_this_entry_is_committed(
+    autojump_clock: MockClock,
+) -> None:
+    async with running(new_disk()) as journal:
+        await fill(journal, last=300)
+        log = journal.log(1)
+        log.trim(300)
+        log.append(command(301), 301, 1)
+        log.early_index, log.live = 301, list
+
+        assert () == (await reclaim(journal)).dropped
+
+        log.save_commit(301)
+
+        assert () != (await reclaim(journal)).dropped
+
+
 async def test_while_nobody_says_what_is_live_everything_is(autojump_clock: MockClock) -> None:
     disk = new_disk()
     async with running(disk) as journal:

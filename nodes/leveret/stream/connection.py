@@ -420,7 +420,8 @@ class StreamConnection(OneChannelConnection[None]):
 
         self._submitted += 1
         self.flow.kept(size_bytes, is_published=is_published)
-        self._hub.shard_of(queue).submit(command, applied)
+        is_early = not self._waits_for_sync.get(queue.uid, True)
+        self._hub.shard_of(queue).submit(command, applied, is_early=is_early)
 
     def ask_consumer(self, subscription: int, *, is_active: bool) -> int:
         self._correlation += 1
