@@ -129,6 +129,7 @@ members         200 GET    /api/queues/{vhost}/{queue}/origins
 members         200 POST   /api/queues/{vhost}/{queue}/move
 members         200 POST   /api/queues/{vhost}/{queue}/discard
 members         200 POST   /api/queues/{vhost}/{queue}/search
+viewers         200 GET    /api/queues/{vhost}/{queue}/diagnosis
 members         404 DELETE /api/queues/{vhost}/{queue}/delayed/{sequence}
 tagged          200 GET    /api/trace/{value}
 tagged          200 GET    /api/delayed

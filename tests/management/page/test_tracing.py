@@ -45,7 +45,7 @@ async def test_a_new_user_finds_a_task_by_its_id_after_the_node_of_its_clients_d
         await trio.to_thread.run_sync(steps, Visitor(driver, page))
 
 
-async def test_messages_are_found_in_all_queues_and_deleted(driver) -> None:
+async def test_messages_are_found_and_deleted_and_the_queue_says_why_the_rest_waits(driver) -> None:
     def steps(visitor: Visitor) -> None:
         visitor.log_in()
         visitor.click("Search in queues")
@@ -55,6 +55,8 @@ async def test_messages_are_found_in_all_queues_and_deleted(driver) -> None:
         visitor.click("Delete")
         visitor.click("Delete 2 messages")
         visitor.see("0 messages match, of 1 in 1 queue.")
+        visitor.go("#/queues/%2F/orders")
+        visitor.see("1 message waits, and the queue has no consumer.")
 
     async with visited(driver) as here, connect(here.broker.url) as c, c.channel() as channel:
         await channel.declare_queue("orders", durable=True)

@@ -132,6 +132,11 @@ class Flow:
         self._behind = 0 if run.lag is None else self._behind + len(run.records)
 
     @property
+    def is_held_back(self) -> bool:
+        """Whether the node has stopped reading from this publisher."""
+        return self._is_stopped or self._is_waiting
+
+    @property
     def held_bytes(self) -> int:
         """Bytes in transactions. They do not stop the reading: behind them comes the commit."""
         return self._held_bytes

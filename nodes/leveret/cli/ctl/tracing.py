@@ -16,6 +16,7 @@ from leveret.cli.say import say
 from leveret.node.doors.cli import help_of
 from leveret.node.operations.entities import list_queues
 from leveret.node.operations.routes import MissSeen, Route, explain_route
+from leveret.node.operations.tracing.diagnosis import diagnose_queue
 from leveret.node.operations.tracing.search import search_messages
 from leveret.node.operations.tracing.timeline import Timeline, trace
 from leveret.node.visible import visible
@@ -150,6 +151,15 @@ def _search_messages(
     if changes:
         text += f"; {totals['changed']} were {'deleted' if asked['delete'] else 'moved'}"
     target.say({**totals, "messages": rows}, text)
+
+
+@click.command("diagnose_queue", help=help_of(diagnose_queue.help))
+@VHOST
+@click.argument("queue")
+@asks
+def _diagnose_queue(*, target: Target, vhost: str, queue: str) -> None:
+    found = target.do(diagnose_queue, vhost=vhost, queue=queue)
+    _print(target, found, [*(f"{one.text} {one.remedy}" for one in found.causes), found.summary])
 
 
 def _time(at_ms: int) -> str:

@@ -4,6 +4,7 @@ import { html, useEffect, useState } from "./html.js";
 import { call, get, path } from "./api.js";
 import { Chart } from "./charts.js";
 import { nameIn } from "./clients.js";
+import { Diagnosis } from "./diagnosis.js";
 import { begin, remember, useLive } from "./live.js";
 import { Messages, moveAll } from "./messages.js";
 import { Action, Answer, at, Empty, Facts, Form, Link, Name, say, Table, tell } from "./parts.js";
@@ -27,6 +28,7 @@ export function Queue({ names: [, vhost, name] }) {
         ? html`<p class="quiet">Only the connection that declared this queue can read or change it.</p>`
         : html`<${Actions} queue=${seen} place=${place} bindings=${bound.length} />`}
       <${Numbers} queue=${seen} place=${place} />
+      <${Diagnosis} place=${place} />
       ${!seen.exclusive && html`<${Messages} queue=${seen} place=${place} />`}
       <section><h2>Publish to this queue</h2>
         <${Form} fields=${publishFields} submit="Publish" run=${(values) => publish(vhost, "", name, values)}><${Samples} /></${Form}>

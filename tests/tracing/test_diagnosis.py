@@ -1,0 +1,153 @@
+"""Each cause that can limit a queue is provoked, and the diagnosis names it and no other."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from leveret.client import Channel, Properties, connect
+from leveret.testing.disk import MemoryDisk, _MemoryAppendFile
+from tests.support.http_api import Api, Managed, managed
+
+
+@asynccontextmanager
+async def opened(
+    nodes: int = 1, *, waiting: int = 0, arguments: dict | None = None, **settings: object
+) -> AsyncIterator[tuple[Managed, Channel, trio.Nursery]]:
+    async with (
+        managed(nodes, **settings) as here,
+        connect(here.cluster.urls[0]) as connection,
+        connection.channel() as channel,
+        trio.open_nursery() as nursery,
+    ):
+        await channel.declare_queue("q", durable=True, arguments=arguments)
+        async with channel.publisher("q", window=500) as publisher:
+            for _ in range(waiting):
+                await publisher.send(b"x")
+        yield here, channel, nursery
+        nursery.cancel_scope.cancel()
+
+
+async def causes(api: Api) -> dict[str, str]:
+    found = await api.get("/api/queues/%2F/q/diagnosis")
+    return {one["cause"]: one["text"] for one in found["causes"]}
+
+
+async def consume(url: str, prefetch: int, work_s: float) -> None:
+    async with connect(url) as connection, connection.channel() as channel:
+        async for message in channel.consume("q", prefetch=prefetch):
+            await trio.sleep(work_s)
+            await message.ack()
+
+
+async def test_a_queue_whose_consumer_keeps_up_has_no_cause(autojump_clock) -> None:
+    async def publish() -> None:
+        while True:
+            await channel.publish(b"x", "q")
+            await trio.sleep(0.1)
+
+    async with opened(3) as (here, channel, nursery):
+        nursery.start_soon(consume, here.cluster.urls[1], 10, 0.01)
+        nursery.start_soon(publish)
+        await trio.sleep(20)
+        found = await here.api.get("/api/queues/%2F/q/diagnosis")
+
+    assert found["causes"] == []
+    assert found["summary"].startswith("Nothing limits the queue")
+
+
+async def test_no_consumer_and_a_pause(autojump_clock) -> None:
+    async with opened(waiting=3) as (here, _, _):
+        alone = await causes(here.api)
+        await here.api.call("POST", "/api/queues/%2F/q/actions", {"action": "pause"})
+        paused = await causes(here.api)
+
+    assert alone == {"no_consumer": "3 messages wait, and the queue has no consumer."}
+    assert list(paused) == ["paused"]
+
+
+@pytest.mark.parametrize(
+    ("prefetch", "work_s", "cause", "words"),
+    [
+        (1, 0.002, "small_prefetch", "with a prefetch of 1 they then have to wait"),
+        (1, 0.1, "slow_consumers", "the consumers are busy: 1 of them finish"),
+        (50, 0.02, "slow_consumers", "the consumers are busy: 1 of them finish"),
+        (5, 3_600, "slow_consumers", "hold 5, as many as their prefetch allows"),
+    ],
+)
+async def test_consumers(autojump_clock, prefetch, work_s, cause, words) -> None:
+    async with opened(waiting=900) as (here, _, nursery):
+        nursery.start_soon(consume, here.cluster.url, prefetch, work_s)
+        await trio.sleep(0.2)
+        found = await causes(here.api)
+
+    assert list(found) == [cause]
+    assert words in found[cause]
+
+
+async def test_delayed_messages(autojump_clock) -> None:
+    async with opened() as (here, channel, _):
+        await channel.publish(b"x", "q", properties=Properties(headers={"x-delay": 60_000}))
+        assert list(await causes(here.api)) == ["delayed"]
+
+
+async def test_publishers_are_held_back_by_an_alarm(autojump_clock, monkeypatch) -> None:
+    async with opened() as (here, _, _):
+        monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: 1)
+        await trio.sleep(1)
+        found = await causes(here.api)
+
+    assert list(found) == ["publishers_held_back"]
+    assert "disk" in found["publishers_held_back"]
+
+
+async def test_publishers_are_held_back_by_the_length_limit(autojump_clock) -> None:
+    arguments = {"x-max-length": 2, "x-overflow": "reject-publish"}
+    async with opened(waiting=2, arguments=arguments) as (here, _, _):
+        assert "length limit" in (await causes(here.api))["publishers_held_back"]
+
+
+async def test_a_slow_disk_and_the_publishers_that_wait_for_it(autojump_clock, monkeypatch) -> None:
+    synced = _MemoryAppendFile.synced
+
+    async def slowly(file: _MemoryAppendFile) -> None:
+        await synced(file)
+        await trio.sleep(0.2)
+
+    async def publish() -> None:
+        async with channel.publisher("q", window=100) as publisher:
+            while True:
+                await publisher.send(bytes(20_000))
+
+    settings = {"limits.in_flight_bytes": 65_536}
+    async with opened(3, **settings) as (here, channel, nursery):
+        await trio.sleep(20)
+        monkeypatch.setattr(_MemoryAppendFile, "synced", slowly)
+        monkeypatch.setattr(_MemoryAppendFile, "has_synced", lambda _: False)
+        nursery.start_soon(publish)
+        await trio.sleep(1)
+        found = await causes(here.api)
+        monkeypatch.undo()
+
+    assert set(found) == {"no_consumer", "slow_disk", "publishers_held_back"}
+    assert "limits.in_flight_bytes" in found["publishers_held_back"]
+
+
+async def test_an_unbalanced_leader_and_none_at_all(autojump_clock) -> None:
+    async with managed(3, **{"consensus.shards": 3}) as here:
+        await here.api.call("PUT", "/api/queues/%2F/q", {"durable": True})
+        await trio.sleep(20)
+        for group in (1, 2, 3):
+            await here.api.call("POST", f"/api/cluster/groups/{group}/leader", {"node": "node-2"})
+        unbalanced = await causes(here.api)
+        await here.cluster.kill(2)
+        await here.cluster.kill(3)
+        await trio.sleep(10)
+        alone = await causes(here.api)
+
+    assert list(unbalanced) == ["unbalanced_leader"]
+    assert "node-2 leads this queue" in unbalanced["unbalanced_leader"]
+    assert list(alone) == ["no_leader", "publishers_held_back"]
