@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import pytest
 
-from leveret.client import VirtualHostRefused, connect
+from leveret.client import AccessRefused, NotFound, PreconditionFailed, VirtualHostRefused, connect
 from tests.support.http_api import Api, managed
 
 NOTHING = {"configure": "", "write": "", "read": ""}
@@ -187,3 +187,23 @@ async def test_a_queue_that_a_connection_has_for_itself_is_nobody_elses(autojump
     assert [400] * len(calls) == [answer.status for answer in answers]
     assert all("exclusive access" in answer.json["reason"] for answer in answers)
     assert kept is not None
+
+
+async def test_only_who_may_configure_a_queue_may_compare_its_arguments(autojump_clock) -> None:
+    async def compare(url: str, length: int) -> None:
+        async with connect(url) as connection, connection.channel() as channel:
+            arguments = {"x-max-length": length, "x-compare": True}
+            await channel.declare_queue("q", passive=True, arguments=arguments)
+
+    async with managed() as here:
+        url, api = here.cluster.url, here.api
+        with pytest.raises(NotFound):
+            await compare(url, 5)
+        await api.call("PUT", "/api/queues/%2F/q", {"arguments": {"x-max-length": 5}})
+        await compare(url, 5)
+        with pytest.raises(PreconditionFailed):
+            await compare(url, 6)
+        reader = {"configure": "", "write": "", "read": ".*"}
+        await api.call("PUT", "/api/permissions/%2F/guest", reader)
+        with pytest.raises(AccessRefused):
+            await compare(url, 6)
