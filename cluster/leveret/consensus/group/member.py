@@ -394,7 +394,8 @@ class Member:
         self.reads.begin_anew()
         self._steering.begin_anew()
         about = {"group": self.number, "term": term, "leader": leader, "ready": is_ready}
-        log.info("the leadership of a Raft group changed", extra=about)
+        level = logging.DEBUG if engine.is_alone else logging.INFO  # alone, it always leads
+        log.log(level, "the leadership of a Raft group changed", extra=about)
         self._tell_role()
 
     def _tell_role(self) -> None:
