@@ -71,11 +71,12 @@ async def test_a_worker_takes_messages_that_are_no_tasks(app, leveret_worker, au
             await app._native.channel.publish(
                 written.body, "orders", properties=written.headed({}), mandatory=True
             )
+        await app._native.channel.publish(b"no type", "orders")
         await trio.sleep(5)
 
     # What a callback could not handle comes once more.
     expected = [("again", False), ("again", True), ("bad", False), ("bad", True), (7, False)]
-    assert Counter(expected) == Counter(taken)
+    assert Counter([*expected, (b"no type", False)]) == Counter(taken)
 
 
 def test_steps_that_require_each_other_are_refused():

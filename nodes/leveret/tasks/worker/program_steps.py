@@ -57,6 +57,16 @@ async def take(app: App, consumer: Consumer, channel: Channel) -> None:
             nursery.start_soon(_take, app, consumer, queue, channel)
 
 
+def _payload(content_type: str | None, body: bytes, accept: frozenset[str]) -> object:
+    """Decode a body. One without a content type that isn't JSON stays bytes, as in kombu."""
+    try:
+        return content.decode(content_type, body, accept)
+    except (ContentDisallowed, InvalidTaskError):
+        if content_type:
+            raise
+        return body
+
+
 async def _take(app: App, consumer: Consumer, queue: Queue, channel: Channel) -> None:
     names = app.conf.accept_content if consumer.accept is None else consumer.accept
     accept = content.accepted(names)
@@ -68,7 +78,7 @@ async def _take(app: App, consumer: Consumer, queue: Queue, channel: Channel) ->
         raise
     async for message in channel.consume(queue.name, prefetch=consumer.prefetch_count):
         try:
-            payload = content.decode(message.properties.content_type, message.body, accept)
+            payload = _payload(message.properties.content_type, message.body, accept)
         except (ContentDisallowed, InvalidTaskError) as error:
             log.warning(
                 "rejected a message, because its content cannot be read: %s",
