@@ -31,14 +31,16 @@ NOT_HERE: Final = (
     *("io_seek_count", "io_seek_avg_time", "io_reopen_count", "io_read_avg_time"),
     *("io_write_avg_time", "io_sync_avg_time", "mnesia_ram_tx_count", "mnesia_disk_tx_count"),
     *("msg_store_read_count", "queue_index_read_count", "queue_index_write_count"),
-    "gc_bytes_reclaimed",
+    *("gc_bytes_reclaimed", "context_switches"),
 )
 """Counters of what only RabbitMQ has, and some tools require; there, too, most are 0 now."""
 MEMORY: Final = (
     *("connection_readers", "connection_writers", "connection_channels", "connection_other"),
     *("queue_procs", "quorum_queue_procs", "stream_queue_procs", "plugins", "other_proc"),
     *("metrics", "mgmt_db", "mnesia", "other_ets", "binary", "msg_index", "code", "atom"),
-    *("other_system", "allocated_unused", "reserved_unallocated"),
+    *("other_system", "allocated_unused", "reserved_unallocated", "quorum_ets"),
+    *("quorum_queue_dlx_procs", "metadata_store", "metadata_store_ets"),
+    *("stream_queue_replica_reader_procs", "stream_queue_coordinator_procs"),
 )
 
 
@@ -135,6 +137,7 @@ def _node(node: NodeDescribed) -> Shown:
         "io_write_bytes": node.written_bytes,
         "gc_num": node.collections,
         **dict.fromkeys(NOT_HERE, 0),
+        **{f"{name}_details": {"rate": 0.0} for name in NOT_HERE},
         "cluster_links": [],
         "log_files": [],
         "config_files": [],

@@ -299,7 +299,7 @@ def _counts(queue: QueueSeen, traffic: Traffic | None) -> Shown:
         "messages_ready": ready,
         "messages_ready_details": {"rate": growing - rates.unacknowledged},
         "messages_unacknowledged": unacknowledged,
-        "messages_unacknowledged_details": {"rate": rates.unacknowledged},
+        "messages_unacknowledged_details": {"rate": float(rates.unacknowledged)},
         **_sizes(queue, ready, unacknowledged),
         "message_stats": {
             "publish": queue.arrived or 0,
@@ -322,6 +322,8 @@ def _sizes(queue: QueueSeen, ready: int, unacknowledged: int) -> Shown:
         "message_bytes_ram": size_bytes * in_memory,
         "message_bytes_persistent": size_bytes * on_disk,
         "messages_ram": messages * in_memory,
+        "messages_ready_ram": ready * in_memory,
+        "messages_unacknowledged_ram": unacknowledged * in_memory,
         "messages_persistent": messages * on_disk,
     }
 

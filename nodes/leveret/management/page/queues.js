@@ -50,6 +50,8 @@ export const Features = ({ of }) =>
  * While its leader does not answer, nobody knows.
  */
 export const isEmpty = (queue) => queue.messages === 0 && !queue.message_bytes;
+// The bytes of a busy queue also include messages whose acknowledgement is being replicated.
+const isAllDelayed = (queue) => queue.messages === 0 && !isEmpty(queue) && !queue.message_stats?.deliver_get_details.rate;
 
 export const State = ({ of }) =>
   of === "running" ? null : html` <${Badge} kind=${of === "paused" ? "warning" : "bad"}>${of}</${Badge}>`;
@@ -58,7 +60,7 @@ export const State = ({ of }) =>
 export const VHOST = { name: "Virtual host", sort: "vhost", isMinor: true, show: (one) => one.vhost };
 
 const COLUMNS = [
-  { name: "Queue", sort: "name", show: (queue) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} /><${State} of=${queue.state} />${queue.messages === 0 && !isEmpty(queue) && html` <${Badge} title="All messages in this queue are delayed">delayed</${Badge}>`}` },
+  { name: "Queue", sort: "name", show: (queue) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} /><${State} of=${queue.state} />${isAllDelayed(queue) && html` <${Badge} title="All messages in this queue are delayed">delayed</${Badge}>`}` },
   VHOST,
   { name: "Features", isMinor: true, show: (queue) => html`<${Features} of=${queue} />` },
   { name: "Ready", sort: "messages_ready", isNumber: true, show: (queue) => number(queue.messages_ready) },
