@@ -156,7 +156,6 @@ class Publisher(PikaClient):
         self.gap_s = 0.0
         """The longest time without a confirm while one was owed."""
         self.is_blocked = False
-        self.blocked_count = 0
         self._queue = queue
         self._stop_at = None if count is None else first + count
         self._window = window
@@ -233,7 +232,6 @@ class Publisher(PikaClient):
     def _set_blocked(self, is_blocked: bool) -> None:  # noqa: FBT001 - a callback's one value
         with self._changed:
             self.is_blocked = is_blocked
-            self.blocked_count += is_blocked
             self._changed.notify_all()
 
 
@@ -258,15 +256,10 @@ class Consumer(PikaClient):
         self._queue = queue
         self._prefetch = prefetch
         self._acknowledges = acknowledges
-        self._consumes = False
 
     def __str__(self) -> str:
         """Say how far it is."""
         return f"{len(self.deliveries)} deliveries, {len(self.distinct)} different"
-
-    def wait_consuming(self, *, within_s: float = WITHIN_S) -> None:
-        """Wait for consume-ok. Raises LoadEnded."""
-        self.wait("consume-ok", lambda: self._consumes, within_s=within_s)
 
     def wait_distinct(self, count: int, *, within_s: float = WITHIN_S) -> None:
         """Wait until so many different messages came. Raises LoadEnded."""
@@ -274,12 +267,7 @@ class Consumer(PikaClient):
 
     def _begin(self, channel: Channel) -> None:
         channel.basic_qos(prefetch_count=self._prefetch)
-        channel.basic_consume(self._queue, self._delivered, callback=self._consuming)
-
-    def _consuming(self, _: pika.frame.Method) -> None:
-        with self._changed:
-            self._consumes = True
-            self._changed.notify_all()
+        channel.basic_consume(self._queue, self._delivered)
 
     def _delivered(
         self,

@@ -10,8 +10,6 @@ from typing import Final
 
 from .reasons import MqttError, Reason
 
-PacketKind = int
-
 
 class Property(IntEnum):
     """The identifiers of properties."""
@@ -89,9 +87,6 @@ _FLAGS: Final = frozenset(
 )
 _NOT_ZERO: Final = frozenset({Property.RECEIVE_MAXIMUM, Property.MAXIMUM_PACKET_SIZE})
 _BY_NUMBER: Final = {int(one): one for one in Property}
-
-VARIABLE_MAX: Final = 268_435_455
-"""The largest number in at most four octets of seven bits."""
 
 
 def malformed(text: str) -> MqttError:

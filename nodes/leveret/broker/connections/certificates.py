@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 DISTINGUISHED_NAME: Final = "distinguished_name"
 COMMON_NAME: Final = "common_name"
 SUBJECT_ALTERNATIVE_NAME: Final = "subject_alternative_name"
-LOGIN_FROM: Final = (DISTINGUISHED_NAME, COMMON_NAME, SUBJECT_ALTERNATIVE_NAME)
-"""Where the name of the user may be."""
 
 _SAN_TYPES: Final[
     dict[str, type[x509.DNSName | x509.RFC822Name | x509.UniformResourceIdentifier]]
@@ -29,14 +27,13 @@ _SAN_TYPES: Final[
     "email": x509.RFC822Name,
     "uri": x509.UniformResourceIdentifier,
 }
-SAN_TYPES: Final = tuple(_SAN_TYPES)
 """Kinds of alternative names that may name the user."""
 
 
 class LoginFrom(NamedTuple):
     """Which part of a certificate names the user.
 
-    source: one of `LOGIN_FROM`. san_type: one of `SAN_TYPES`; san_index: which of that type, from
+    source: one of the names above. san_type: dns, email or uri; san_index: which of that type, from
     0 on; both for alternative names only.
     """
 
