@@ -13,6 +13,7 @@ has written: a client may write `x-death`, too, but not that bit.
 from __future__ import annotations
 
 from functools import lru_cache
+from operator import add
 from struct import Struct
 from typing import Final
 
@@ -54,6 +55,12 @@ def encode_record(
     """The stored form of a message; the parts are as `Publish` carries them."""
     size = len(route) | _DEAD if is_dead_letter else len(route)
     return b"".join((_ROUTE.pack(size), route, _HEADER.pack(len(header)), header, body))
+
+
+def encode_records(route: bytes, headers: list[bytes], bodies: list[bytes]) -> list[bytes]:
+    """The stored forms of messages with the same route."""
+    starts = {header: encode_record(route, header, b"") for header in set(headers)}
+    return list(map(add, map(starts.__getitem__, headers), bodies))
 
 
 def places_of(record: bytes | memoryview) -> tuple[int, int]:

@@ -442,3 +442,26 @@ async def test_a_full_queue_takes_one_message_for_each_that_a_consumer_gets() ->
         assert isinstance(ack, Ack)
         assert isinstance(nack, MethodReceived)
         assert isinstance(nack.method, spec.BasicNack)
+
+
+@pytest.mark.parametrize("refused_at", [0, 1, 5, None])
+async def test_publishes_in_one_packet_are_checked_each_by_itself(refused_at: int | None) -> None:
+    """Those with the same route are taken together, unless one of them needs a closer look."""
+    async with lab() as node:
+        reader, client = await consuming(node, no_ack=True), await node.connect()
+        bodies = [b"x" * size for size in range(1, 9)]
+        client.send(
+            b"".join(
+                client.own.send_content(
+                    1,
+                    spec.BasicPublish(routing_key="q"),
+                    Properties(user_id="other" if at == refused_at else None).encode(len(body)),
+                    body,
+                )
+                for at, body in enumerate(bodies)
+            )
+        )
+
+        codes = [method.reply_code for method in await client.hears_methods()]
+        assert ([] if refused_at is None else [406]) == codes
+        assert bodies[:refused_at] == [event.body for event in await reader.hears()]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from heapq import heappop
 
-from hypothesis import settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
@@ -489,3 +489,36 @@ def test_a_consumer_that_leaves_passes_its_turn_on() -> None:
     dispatcher._state.append(2, 0, array("I", [10]))
 
     assert {3: [2]} == handed(dispatcher)
+
+
+@settings(derandomize=True, max_examples=60, deadline=None)
+@given(
+    batches=st.lists(st.tuples(st.integers(1, 900), st.sampled_from([10, 3_000])), max_size=4),
+    gone=st.sets(st.integers(1, 2_000), max_size=2),
+    mark=st.sampled_from([1, 5, 1_100, 10_000]),
+    prefetch=st.sampled_from([0, 1, 200]),
+    no_ack=st.booleans(),
+)
+def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
+    batches, gone, mark, prefetch, no_ack
+) -> None:
+    def rounds(*, is_one_by_one: bool) -> list[object]:
+        state = queue_with(0)
+        dispatcher, only = new_dispatcher(state), consumer(1, prefetch=prefetch, no_ack=no_ack)
+        if is_one_by_one:
+            dispatcher._take_fresh = lambda _: None
+        dispatcher.add(only)
+        for entry, (count, size) in enumerate(batches, 1):
+            state.append(entry, 0, array("I", [size] * count))
+        state.mark = mark
+        for sequence in gone:
+            state.settle([(sequence, sequence)])
+        seen: list[object] = []
+        for _ in range(4):
+            seen += [deliveries for _, deliveries in dispatcher.dispatch()]
+            seen += [dispatcher.ready, dispatcher.unacked, only.newest, only.unwritten_bytes]
+            dispatcher.written(only, only.unwritten, only.unwritten_bytes)
+            dispatcher.release(list(only.held))
+        return seen
+
+    assert rounds(is_one_by_one=True) == rounds(is_one_by_one=False)

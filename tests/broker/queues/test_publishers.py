@@ -209,9 +209,9 @@ def test_a_snapshot_without_publishers_is_one_that_earlier_programs_read() -> No
 
 def test_a_snapshot_of_a_later_program_is_refused() -> None:
     with pytest.raises(
-        NewerFormat, match="has format 6, but this program can read only formats up to 5"
+        NewerFormat, match="has format 7, but this program can read only formats up to 6"
     ):
-        ShardMachine().restore(msgpack.packb([6, [], []]))
+        ShardMachine().restore(msgpack.packb([7, [], []]))
 
 
 # What a client says

@@ -87,6 +87,10 @@ class Channel(ChannelState):
             self.publishing.send_run()
             self._method(event)
 
+    def takes_alike(self, events: list[Publish]) -> bool:
+        """Take publishes with the same route and flags as the last one; False if none is taken."""
+        return self._operating is None and self.publishing.extend_run(events)
+
     def _method(self, method: Method) -> None:
         match method:
             case spec.BasicPublish():  # of a large message, whose body is to come

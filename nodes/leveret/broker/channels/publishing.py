@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from leveret.actors import tell
 from leveret.amqp import errors, spec
-from leveret.amqp.delivery import encode_record
+from leveret.amqp.delivery import encode_record, encode_records
 from leveret.amqp.properties import flags
 from leveret.broker.publishing.run import Origin, PublishRun
 from leveret.broker.tracing.marks import OUTCOMES
@@ -41,6 +43,8 @@ and the others are not to wait for one that has none."""
 
 COPIES_MAX: Final = 256
 """Routing keys in CC and BCC: each may mean a copy of the message."""
+
+_header_of, _body_of = attrgetter("header"), attrgetter("body")
 
 
 class Publishing:
@@ -169,6 +173,28 @@ class Publishing:
             run.is_recorded = True
         run.copies = copies
         if copies or run.size_bytes >= RUN_BYTES_MAX:
+            self.send_run()
+        return True
+
+    def extend_run(self, events: list[Publish]) -> bool:
+        """Do as `publish` for messages with the route and flags of the last one, all at once.
+
+        Returns False and takes none if any of them needs a closer look.
+        """
+        run, headers = self.run, list(map(_header_of, events))
+        if run is None or self._run_key != (events[0].route, events[0].mandatory):
+            return False
+        if events[0].immediate or any(flags(header) & LOOKED_AT for header in set(headers)):
+            return False
+        bodies = list(map(_body_of, events))
+        records = encode_records(events[0].route, headers, bodies)
+        if self.confirms is not None:
+            self.confirms.issued += len(records)
+        run.records += records
+        run.size_bytes += sum(map(len, records))
+        for size_bytes, count in Counter(map(len, bodies)).items():
+            self._counters.take(size_bytes, count)
+        if run.size_bytes >= RUN_BYTES_MAX:
             self.send_run()
         return True
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import takewhile
+from itertools import groupby, takewhile
+from operator import attrgetter
 from typing import Final
 
 from leveret.amqp import errors
@@ -22,6 +23,8 @@ from .unacked import Unacked, UnackedMessages
 
 UNLIMITED: Final = 4_000
 """What a prefetch without a limit counts as, where leaders are told of settlements."""
+
+_source_of, _sequence_of = attrgetter("uid", "consumer"), attrgetter("sequence")
 
 
 class Settling:
@@ -149,13 +152,13 @@ class Settling:
             self._counters.acknowledged += len(taken)
             self._counts.acknowledged += len(taken)
             queues = self._counters.queues
-            for unacked in taken:
-                queues[unacked.uid].acknowledged += 1
-                if unacked.consumer.stream is None:
-                    self._to_settle.setdefault(unacked.uid, []).append(unacked.sequence)
+            for (uid, consumer), alike in groupby(taken, _source_of):
+                sequences = list(map(_sequence_of, alike))
+                queues[uid].acknowledged += len(sequences)
+                if consumer.stream is None:
+                    self._to_settle.setdefault(uid, []).extend(sequences)
                 else:
-                    known = self._read.setdefault(unacked.consumer, (unacked.uid, []))
-                    known[1].append(unacked.sequence)
+                    self._read.setdefault(consumer, (uid, []))[1].extend(sequences)
             return
         by_consumer: dict[LocalConsumer, tuple[int, list[int]]] = {}
         for unacked in taken:

@@ -109,10 +109,10 @@ class Counters(Deliveries):
         self.queues_declared = 0
         """How often queue.declare was asked for."""
 
-    def take(self, size_bytes: int) -> None:
-        """Count the body of a message that a client published."""
-        self.body_sizes[bisect_left(BODY_SIZES, size_bytes)] += 1
-        self.body_bytes += size_bytes
+    def take(self, size_bytes: int, count: int = 1) -> None:
+        """Count the bodies of messages of one size that a client published."""
+        self.body_sizes[bisect_left(BODY_SIZES, size_bytes)] += count
+        self.body_bytes += size_bytes * count
 
     def deliver(
         self,

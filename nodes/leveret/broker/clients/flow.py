@@ -83,7 +83,8 @@ class Flow:
         self._is_waiting = False
         self.silent_beats = 0
         """Looks of `is_silent` since the client sent something, which whoever reads sets to 0."""
-        self._lag: Lag | None = None
+        self.lag: Lag | None = None
+        """Of the queue that got the last messages, if its consumers are behind."""
         self._behind = 0
         """The last messages that all went to queues that are behind."""
         self._go = trio.Event()
@@ -128,7 +129,7 @@ class Flow:
         self.in_flight_bytes -= run.flow_bytes
         if self._is_stopped:
             self._look()
-        self._lag = run.lag
+        self.lag = run.lag
         self._behind = 0 if run.lag is None else self._behind + len(run.records)
 
     @property
@@ -211,10 +212,10 @@ class Flow:
 
     async def go(self) -> None:
         """Wait until the socket may be read; a checkpoint only if it may not."""
-        if self._lag is not None and self._lag.is_behind and self._behind >= PATIENT_AFTER:
+        if self.lag is not None and self.lag.is_behind and self._behind >= PATIENT_AFTER:
             self._behind = 0
             with trio.move_on_after(PATIENCE_S):
-                await self._lag.caught_up()
+                await self.lag.caught_up()
         while self._is_stopped or (
             (self.budget.is_spent or self.unfinished_bytes >= UNFINISHED_BYTES)
             and not self._has_room()

@@ -9,9 +9,11 @@ bounded by consumer windows and by the publisher's own flow.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, Final
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, cast
 
 import trio
 
@@ -74,6 +76,10 @@ a message to another node, and less than this leaves the window open far enough.
 
 RUNNING: Final = ConnectionState.RUNNING
 
+ALIKE_MIN: Final = 4
+"""With fewer events, it isn't worth looking for publishes that can be taken together."""
+_destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
+
 MANY: Final = 256
 """Messages delivered at once that leave before others are looked at."""
 
@@ -129,8 +135,11 @@ class ConnectionActor(Actor[object]):
             self._take_offered()
         match message:
             case Received():
-                for event in message.events:
-                    self._event(event)
+                if len(message.events) < ALIKE_MIN:
+                    for event in message.events:
+                        self._event(event)
+                else:
+                    self._many_events(message.events)
                 message.is_taken = True
                 if message.is_counted:
                     self.flow.taken(message.size_bytes)
@@ -335,6 +344,21 @@ class ConnectionActor(Actor[object]):
                 self.out.append(event.reply)
                 self._release()
                 self._close_soon()
+
+    def _many_events(self, events: Iterable[Event]) -> None:
+        """Handle events, and take the publishes that follow one with the same route together."""
+        for kind, of_kind in groupby(events, type):
+            if kind is not Publish:
+                for event in of_kind:
+                    self._event(event)
+                continue
+            for _, alike in groupby(cast("Iterable[Publish]", of_kind), _destination_of):
+                first, *others = alike
+                self._event(first)
+                channel = self._channels.get(first.channel) if others else None
+                if channel is None or not channel.takes_alike(others):
+                    for event in others:
+                        self._event(event)
 
     def _connection_method(self, method: Method) -> None:
         match method:

@@ -29,6 +29,12 @@ log = logging.getLogger(__name__)
 CHUNK_BYTES: Final = 64 * 1024
 """What one receive may take: large, since each costs a system call and a turn of the loop."""
 
+LARGE_CHUNK_BYTES: Final = 256 * 1024
+EVENTS_MAX: Final = 512
+"""A client that fills its chunks with few messages gets large chunks, so that more of its messages
+share a log entry. With many small messages, a large chunk would delay the other clients. If its
+consumers are behind, a large chunk would let them fall further behind."""
+
 CONNECTION_MAILBOX_MAX: Final = 1 << 22
 """Messages that wait for a client that does not read. Far above what its consumers' windows let
 come together, because it is the queues that would crash at it."""
@@ -90,15 +96,19 @@ async def read(stream: ClientStream, protocol: Codec, ref: Ref[object], flow: Fl
     """Pass on what comes, as fast as the broker takes it, until the end."""
     turn = this_turn()
     size_bytes = 0  # since the last events: it may be all of one message
+    chunk_bytes = CHUNK_BYTES
     try:
         while True:
-            data = await stream.receive(CHUNK_BYTES)
+            data = await stream.receive(chunk_bytes if flow.lag is None else CHUNK_BYTES)
             if not data:
                 return
             flow.silent_beats = 0
             size_bytes += len(data)
             flow.received_bytes += len(data)
             events = protocol.receive_data(data)
+            if len(data) >= CHUNK_BYTES:
+                is_dense = len(events) * LARGE_CHUNK_BYTES > EVENTS_MAX * len(data)
+                chunk_bytes = CHUNK_BYTES if is_dense or not events else LARGE_CHUNK_BYTES
             if events:
                 received = Received(events, size_bytes)
                 with turn:

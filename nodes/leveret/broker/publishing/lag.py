@@ -1,6 +1,6 @@
 """Whether a queue's publishers should wait a little for its consumers.
 
-A busy loop reads 64 KiB of a publisher for each batch of acknowledgements, and these make room for
+A busy loop reads a chunk of a publisher for each batch of acknowledgements, and these make room for
 no more than a prefetch. So consumers that could keep up fall behind, and every message waits for
 all before it. Its publishers are read less often then (see `connections.flow`), but only for
 consumers that take at least half of what comes: who is slower, stuck or not there holds up nobody.

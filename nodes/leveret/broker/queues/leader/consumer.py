@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
+from bisect import bisect_left
+from functools import partial
+from itertools import accumulate, repeat
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from leveret.broker.queues.replicated.state import Location
 
@@ -17,15 +21,17 @@ WINDOW_BYTES: Final = 2 << 20
 a client that never reads can make the broker buffer.  One message may go over."""
 
 
-class Delivery:
+class Delivery(NamedTuple):
     """One message on its way to a consumer."""
 
-    __slots__ = ("location", "redelivered", "sequence")
+    sequence: int
+    location: Location
+    redelivered: bool
 
-    def __init__(self, sequence: int, location: Location, *, redelivered: bool) -> None:
-        self.sequence = sequence
-        self.location = location
-        self.redelivered = redelivered
+
+_new_delivery: Final = partial(tuple.__new__, Delivery)
+"""Makes one without a call in Python."""
+_size_of: Final = attrgetter("size")
 
 
 class Consumer:
@@ -110,3 +116,18 @@ class Consumer:
         if self.prefetch and not self.no_ack:
             room = min(room, self.prefetch + self.ahead - len(self.held))
         return max(room, 0)
+
+    def take_fresh(self, first: int, locations: list[Location], now_ms: int) -> list[Delivery]:
+        """Note that it gets messages from number `first` on, which nobody has had before.
+
+        It gets fewer than there are if they are more than its window of bytes.
+        """
+        totals = list(accumulate(map(_size_of, locations), initial=self.unwritten_bytes))
+        count = min(bisect_left(totals, WINDOW_BYTES), len(locations))
+        sequences = range(first, first + count)
+        self.newest = max(self.newest, sequences[-1])
+        self.unwritten += count
+        self.unwritten_bytes = totals[count]
+        if not self.no_ack:
+            self.held.update(dict.fromkeys(sequences, now_ms))
+        return list(map(_new_delivery, zip(sequences, locations, repeat(False))))

@@ -383,6 +383,7 @@ class Dispatcher:
             self.release(self._holders.keys() & gone)
             for sequence in self._settling.keys() & gone:
                 del self._settling[sequence]
+            for sequence in self._returning.keys() & gone if self._returning else ():
                 self._decided(sequence)
             for sequence in self._returned.keys() & gone if self._returned else ():
                 del self._returned[sequence]
@@ -498,8 +499,7 @@ class Dispatcher:
     def take(self, holder: Consumer) -> Delivery | None:
         """Hand one message to `holder` out of turn, as basic.get asks; None if none is ready."""
         for delivery in self._deliverable():
-            self._hand(holder, delivery)
-            return delivery
+            return self._hand(holder, delivery)
         return None
 
     def dispatch(
@@ -520,10 +520,8 @@ class Dispatcher:
         ):
             self.is_round_over = False
             return []
-        elif self.cursor + 1 == self._state.next and len(self._turns) == 1:
-            alone = self._take_alone(takes)
-            if alone is not None:
-                return alone
+        elif len(self._turns) == 1 and (fresh := self._take_fresh(takes)) is not None:
+            return fresh
         rooms = {
             consumer: room
             for consumer in self._served()
@@ -548,8 +546,7 @@ class Dispatcher:
                     rooms.clear()
                     break
                 last = circle[0]
-                self._hand(last, delivery)
-                handed.setdefault(last, []).append(delivery)
+                handed.setdefault(last, []).append(self._hand(last, delivery))
                 rooms[last] -= 1
                 if rooms[last] and last.unwritten_bytes < WINDOW_BYTES:
                     circle.rotate(-1)
@@ -586,31 +583,27 @@ class Dispatcher:
             return None
         return Delivery(sequence, location, redelivered=self.is_redelivered(sequence))
 
-    def _take_alone(
+    def _take_fresh(
         self, takes: Callable[[int], bool]
     ) -> list[tuple[Consumer, list[Delivery]]] | None:
-        """Do as `dispatch` for one new message and one consumer; None if that is not all.
-
-        So it is while a program works one message at a time, and then it takes half the time.
-        """
-        sequence = self.cursor
-        location = self._state.locate(sequence)
-        if (
-            location is None
-            or self._returned_order
-            or self._ahead
-            or self._seen
-            or sequence >= self._state.mark
-            or self._features.single_active
-        ):
+        """Do as `dispatch` for one consumer and new messages, all at once; else return None."""
+        first, state = self.cursor, self._state
+        is_mixed = self._returned_order or self._ahead or self._seen or self._unseen
+        if is_mixed or self._features.single_active or first < self._suspect_below:
             return None
         (consumer,) = self._turns
         self.is_round_over = False
-        if not consumer.room() or not takes(consumer.key[0]):
+        room = consumer.room()
+        if not room or not takes(consumer.key[0]):
             return []
-        delivery = Delivery(sequence, location, redelivered=sequence < self._suspect_below)
-        self._hand(consumer, delivery)
-        return [(consumer, [delivery])]
+        locations = state.locations(first, min(first + room, state.next, state.mark))
+        if not locations:
+            return None
+        deliveries = consumer.take_fresh(first, locations, self.now_ms)
+        self.cursor += len(deliveries)
+        if not consumer.no_ack:
+            self._holders.update(dict.fromkeys(range(first, self.cursor), consumer))
+        return [(consumer, deliveries)]
 
     def _pass_turns(self, last: Consumer) -> None:
         """Let the consumer behind `last` be the next one."""
@@ -655,7 +648,7 @@ class Dispatcher:
             is_suspect = sequence < self._suspect_below or sequence in self._seen
             yield Delivery(sequence, location, redelivered=is_suspect)
 
-    def _hand(self, consumer: Consumer, delivery: Delivery) -> None:
+    def _hand(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         sequence = delivery.sequence
         if delivery.redelivered and not consumer.no_ack:
             self._marked.add(sequence)
@@ -671,13 +664,14 @@ class Dispatcher:
             self._unseen.remove(sequence)
             # Unmarked, it would be out of order there; by priorities there is no such order.
             is_passed = sequence < consumer.newest and not self._features.max_priority
-            delivery.redelivered = delivery.redelivered or is_passed
+            delivery = delivery._replace(redelivered=delivery.redelivered or is_passed)
         if not delivery.redelivered:
             consumer.newest = max(consumer.newest, sequence)
         consumer.unwritten += 1
         consumer.unwritten_bytes += delivery.location.size
         if not consumer.no_ack:
             self._hold(consumer, sequence)
+        return delivery
 
     def _pass_to(self, sequence: int) -> None:
         """Move the cursor to `sequence`: nothing before it is fresh."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from itertools import accumulate
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues import protocol
@@ -27,6 +30,8 @@ DISPATCH_BYTES_MAX: Final = 1 << 20
 """Bodies in one message to another node."""
 ASK_AGAIN_S: Final = 0.05
 """How soon the lead looks again whether a congested node takes deliveries."""
+
+_size_of: Final = attrgetter("location.size")
 
 
 class Outlet:
@@ -75,14 +80,12 @@ class Outlet:
         if node == self._context.node:
             self._hand_on(protocol.Deliver(number, consumer.attachment, *parcel(deliveries)))
             return
-        start, size = 0, 0
-        for position, delivery in enumerate(deliveries, 1):
-            size += delivery.location.size
-            if size >= DISPATCH_BYTES_MAX or position == len(deliveries):
-                packed = parcel(deliveries[start:position])
-                message = protocol.Deliver(number, consumer.attachment, *packed)
-                self._context.send(node, self._uid, message)
-                start, size = position, 0
+        start, totals = 0, list(accumulate(map(_size_of, deliveries), initial=0))
+        while start < len(deliveries):
+            stop = bisect_left(totals, totals[start] + DISPATCH_BYTES_MAX)
+            message = protocol.Deliver(number, consumer.attachment, *parcel(deliveries[start:stop]))
+            self._context.send(node, self._uid, message)
+            start = stop
 
     def reply(self, node: int, request: int, answer: protocol.Answer | protocol.ToConsumer) -> None:
         """Answer request `request` of the actor on `node`."""
@@ -96,8 +99,7 @@ def read_records(log: Entries, deliveries: Iterable[Delivery]) -> list[bytes | m
     """Return the messages of `deliveries` as they are stored, without copying them."""
     records: list[bytes | memoryview] = []
     last, entry = -1, memoryview(b"")
-    for delivery in deliveries:
-        index, offset, size = delivery.location
+    for _, (index, offset, size), _ in deliveries:
         if index != last:
             last, entry = index, log.read(index)
         records.append(entry[offset : offset + size])

@@ -25,7 +25,10 @@ def to_ranges(sequences: Iterable[int]) -> list[Range]:
     """Return the sequence numbers as ascending ranges without repeats."""
     ranges: list[Range] = []
     low = high = -1
-    for sequence in sorted(sequences):
+    ordered = sorted(sequences)
+    if ordered and ordered[-1] - ordered[0] + 1 == len(ordered) == len(set(ordered)):
+        return [(ordered[0], ordered[-1])]
+    for sequence in ordered:
         if sequence == high + 1 and low >= 0:
             high = sequence
         elif sequence != high:

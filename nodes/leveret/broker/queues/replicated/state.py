@@ -393,6 +393,18 @@ class QueueState:
             return None
         return _new_location((chunk.entries[at], chunk.offsets[at], chunk.sizes[at]))
 
+    def locations(self, start: int, stop: int) -> list[Location]:
+        """Return where all messages from `start` up to `stop` lie; none unless all of them live."""
+        found: list[Location] = []
+        for place in range(max(bisect_right(self._firsts, start) - 1, 0), len(self._chunks)):
+            chunk = self._chunks[place]
+            low, high = start + len(found) - chunk.first, stop - chunk.first
+            if low < 0 or low >= high or (chunk.dead and chunk.dead.find(1, low, high) >= 0):
+                break
+            columns = chunk.entries[low:high], chunk.offsets[low:high], chunk.sizes[low:high]
+            found += map(_new_location, zip(*columns, strict=True))
+        return found if len(found) == stop - start else []
+
     def live_from(self, sequence: int) -> Iterator[tuple[int, Location]]:
         """Yield the live messages from `sequence` on, in order, with their places.
 
