@@ -89,7 +89,7 @@ In the TOML file, a relative path starts at the folder of this file.
 In a variable or an option, a relative path starts at the current folder.
 
 `leveret config show` prints each value and where it comes from.
-In the tables, "At the limit" says what happens when the value of the setting is reached.
+In the tables, "At the limit" says what happens when the configured limit is reached.
 """
 
 

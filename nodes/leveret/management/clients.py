@@ -32,7 +32,7 @@ CLOSED_BY_USER: Final = "Closed via management plugin"
     "GET /api/connections/username/{user}",
 )
 async def show_connections(call: Call, vhost: str | None = None) -> object:
-    """List client connections to all nodes."""
+    """List the client connections of all nodes."""
     _check_user(call, "monitoring")
     rows = await _clients(call, vhost=vhost)
     return Rows(rows, _connection, lambda one: one.connection.name)

@@ -94,7 +94,7 @@ async def show_route(
     headers: dict[str, Any] = EMPTY,
     queue: str = "",
 ) -> Route:
-    """Show which queues a message would reach, and why, or why it wouldn't reach `queue`."""
+    """Show which queues a message would reach, and why. Set `queue` to ask about one queue."""
     name = (await _find_exchange(call, vhost, exchange)).name
     return await call.ask(
         explain_route,
@@ -185,7 +185,7 @@ async def bind(
 
 @route(f"GET {BETWEEN}/{{key}}")
 async def show_binding(call: Call, vhost: str, key: str) -> Shown:
-    """Show a binding by its `properties_key`."""
+    """Show a binding. KEY is the binding's `properties_key`."""
     return _binding(await _find_binding(call, vhost, key))
 
 

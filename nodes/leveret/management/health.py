@@ -62,7 +62,7 @@ async def list_features(_: Call) -> object:
 
 @route("PUT /api/feature-flags/{name}/enable")
 async def enable_feature(call: Call, name: str) -> None:
-    """Do nothing, because the feature is enabled."""
+    """Has no effect, because all feature flags are already enabled."""
     check_tag(call.asker, "administrator")
     if name not in FEATURES:
         raise bad_request("unsupported")
@@ -107,7 +107,7 @@ async def check_local_alarms(call: Call) -> object:
 
 @route(f"{CHECKS}/is-in-service", f"{CHECKS}/ready-to-serve-clients", is_open=True)
 async def check_service(call: Call) -> object:
-    """Check that the node serves clients. Needs no login, because load balancers have none."""
+    """Check that the node serves clients. Needs no login, so that load balancers can call it."""
     told = await call.ask(health)
     return OK if told.phase == "serving" else _failed(f"the node is {told.phase}")
 
@@ -123,7 +123,7 @@ async def check_connections(call: Call) -> object:
 
 @route(f"{CHECKS}/node-is-quorum-critical")
 async def check_quorum(call: Call) -> object:
-    """Check that no queue loses its majority if this node stops."""
+    """Check that every queue would keep a majority of its replicas if this node stopped."""
     critical = (await call.ask(health)).critical_groups
     if not critical:
         return OK
@@ -159,7 +159,7 @@ async def check_protocols(call: Call, protocols: str) -> object:
 
 @route(f"{CHECKS}/certificate-expiration/{{within}}/{{unit}}")
 async def check_certificate(call: Call, within: str, unit: str) -> object:
-    """Check that the certificate for clients stays valid for this time, such as `1/months`."""
+    """Check that the node's TLS certificate is valid for the given time, such as `1/months`."""
     days = DAYS.get(unit.lower())
     if days is None or not within.isdecimal():
         raise bad_request(

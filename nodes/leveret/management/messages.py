@@ -168,7 +168,7 @@ async def move(
     after: int = 0,
     sequences: list[int] | None = None,
 ) -> Moved:
-    """[Move messages](#move-messages) to another queue, in their order."""
+    """[Move messages](#move-messages) to another queue, keeping their order."""
     if count is None:
         if sequences is None:
             raise bad_request("count is missing; set it to the maximum number of messages to move")

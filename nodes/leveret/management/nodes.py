@@ -64,7 +64,7 @@ async def show_memory(call: Call, name: str) -> Shown:
 
 @route("GET /api/nodes/{name}/memory/relative")
 async def show_memory_shares(call: Call, name: str) -> Shown:
-    """Show the same in percent."""
+    """Show what a node uses its memory for, in percent."""
     memory = await _memory(call, name)
     total = memory["total"]["rss"] or 1
     return {"memory": {"total": 100, **{part: memory[part] * 100 // total for part in MEMORY}}}

@@ -143,10 +143,9 @@ class History:
 
 @route("GET /api/history")
 async def show_history(call: Call) -> Shown:
-    """Show the last 15 minutes.
+    """Show message statistics for the last 15 minutes.
 
-    The response has four columns: the messages in the cluster, and the published, delivered and
-    acknowledged messages.
+    The four columns count the messages that are queued, published, delivered and acknowledged.
     """
     return await call.kept(History).show(call)
 

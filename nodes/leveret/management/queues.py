@@ -107,7 +107,7 @@ async def show_queue(call: Call, vhost: str, queue: str) -> Shown:
 
 @route("GET /api/queues/{vhost}/{queue}/history")
 async def show_queue_past(call: Call, vhost: str, queue: str) -> Shown:
-    """Show the last 15 minutes of a queue, as `/history` does for the cluster."""
+    """Show a queue's message statistics for the last 15 minutes, like `/history`."""
     past = await call.ask(queue_past, vhost=vhost, queue=queue)
     samples, every_s = past.samples, PAST_EVERY_MS / 1000
 

@@ -41,9 +41,9 @@ T = TypeVar("T")
 
 @route("GET /api/tasks/{vhost}")
 async def list_tasks(call: Call, vhost: str, state: str = "", text: str = "") -> Shown:
-    """Show the workers, the latest tasks, and the chords that still wait for some of their tasks.
+    """Show the workers, the latest tasks, and the unfinished chords.
 
-    You can filter the tasks by their state, and by a text in their name, arguments or ID.
+    You can filter the tasks by their state, and search their names, arguments and IDs for a text.
     """
     watch = await call.kept(Watches).state(call, vhost)
     seen, text = watch.state, text.lower()
@@ -96,7 +96,7 @@ async def call_task(
 ) -> Shown:
     """Call a task.
 
-    You can also send the arguments as a text with JSON, so that browsers don't round numbers.
+    You can also send the arguments as a JSON string, so that a browser can't round large numbers.
     """
     keeps_results = call.parts.catalog.model.queue(vhost, STREAM) is not None
     request = Request(
@@ -145,7 +145,7 @@ async def revoke_task(call: Call, vhost: str, id: str, *, terminate: bool = Fals
 
 @route("POST /api/tasks/{vhost}/events")
 async def enable_events(call: Call, vhost: str) -> None:
-    """Make the workers report each task, like their option `-E`."""
+    """Make the workers send events for each task, as if they were started with `-E`."""
     properties, body = broadcast_message("enable_events", {}, within_s=WITHIN_S)
     async with channel(call, vhost) as opened:
         try:

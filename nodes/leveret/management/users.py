@@ -153,7 +153,7 @@ async def put_vhost(
     *,
     tracing: bool | None = None,
 ) -> Outcome:
-    """Add or change a virtual host. If it is new, you get all permissions in it.
+    """Add or change a virtual host. You get all permissions in a new virtual host.
 
     Fields that you leave out don't change.
     """

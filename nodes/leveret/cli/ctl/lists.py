@@ -75,7 +75,7 @@ def _list_queues(*, target: Target, vhost: str, columns: tuple[str, ...]) -> Non
 @columns_of(ConnectionSeen)
 @asks
 def list_connections(*, target: Target, columns: tuple[str, ...]) -> None:
-    """List the connections of clients to all nodes.
+    """List the client connections of all nodes.
 
     \b
     Columns: pid user peer_host peer_port state channels name user_provided_name node vhost host

@@ -62,7 +62,8 @@ class NodeSection:
     data_dir: Path = FOLDER(
         Path(".leveret/node-1"),
         "Folder for everything that must survive a restart. Only one node can use a data folder at"
-        " a time. Copy the folder only while the node is stopped, or use `leveret ctl backup`.",
+        " a time. To copy the data of a running node, use `leveret ctl backup`; don't copy the"
+        " folder.",
         default_text=".leveret/NAME in the current folder",
     )
     host: str = TEXT(
@@ -73,8 +74,8 @@ class NodeSection:
     )
     zone: str = TEXT(
         "",
-        "Name of a place whose machines can all fail together, such as a room or a data centre. If"
-        " possible, the replicas of a queue are placed in different zones.",
+        "Name of the node's location, such as a room or a data centre, where all machines may fail"
+        " together. If possible, the replicas of a queue are placed in different zones.",
     )
     cluster_name: str = NAME(
         "leveret",
@@ -83,14 +84,14 @@ class NodeSection:
     cluster: tuple[Member, ...] = MEMBERS(
         (),
         "List of all members, including this node, for a cluster with fixed members. The list must"
-        " be the same on all nodes. If the list is empty, the node starts alone or joins the"
-        " cluster in `join`.",
+        " be the same on all nodes. If the list is empty, the node starts alone, unless you set"
+        " `join`.",
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
-        "Address (`peers.listen`) of any member of the cluster that this node should join. The"
-        " node uses it only at its first start, together with the cluster's token, and gets its"
-        " number from the cluster.",
+        "To join a cluster, set this to the `peers.listen` address of any member. The node needs"
+        " this address and the token only at its first start. The cluster assigns the node's"
+        " number.",
     )
     token: bytes = TOKEN(
         b"",
@@ -98,34 +99,37 @@ class NodeSection:
         secret=True,
     )
     token_file: Path | None = FILE(
-        None, "File that contains the token, readable only by its owner. Ignored if `token` is set."
+        None,
+        "File that contains the token. The file must be readable only by its owner. Ignored if"
+        " `token` is set.",
     )
     definitions: Path | None = FILE(
         None,
         "JSON file with definitions in RabbitMQ's format: users, virtual hosts, permissions,"
-        " exchanges, queues and bindings. At each start, the node adds them to the existing ones."
-        " Only one node of a cluster needs the file.",
+        " exchanges, queues and bindings. At each start, the node imports these definitions, and"
+        " keeps the existing ones. Only one node of a cluster needs the file.",
     )
     anonymous_user: str = TEXT(
         "guest",
-        "The user that MQTT and STOMP clients without credentials log in as. `guest` can only log"
-        " in from the node's own machine, so set another user if clients on other machines need"
-        " access. If the value is empty, clients without credentials can't log in.",
+        "MQTT and STOMP clients that send no credentials are logged in as this user. `guest` can"
+        " only log in from the node's own machine, so set another user if clients on other"
+        " machines need access. If the value is empty, clients without credentials can't log in.",
     )
     password_hash: str = TEXT(
         "scrypt",
-        "How new passwords are stored. `rabbitmq` uses salted SHA-256, so exported users can log in"
-        " to RabbitMQ. But if somebody gets the data folder or an export, passwords are much easier"
-        " to guess with `rabbitmq` than with `scrypt`. The value must be the same on all nodes.",
+        "How new passwords are stored. `rabbitmq` uses salted SHA-256, so exported users can log"
+        " in to RabbitMQ. But `scrypt` protects passwords much better if somebody steals the data"
+        " folder or an export. The value must be the same on all nodes.",
         choices=("scrypt", "rabbitmq"),
     )
     processes: int = PROCESSES(
         1,
-        "Number of processes that share the node's ports and work. `auto` starts one for each"
-        " processor, but never fewer than before. Each process is a member of the cluster. The"
-        " limits `node.memory_watermark`, `limits.connections`, `limits.unauthenticated` and"
-        " `limits.in_flight_bytes_total` are divided among the processes. If you set a smaller"
-        " number than before, the node doesn't start, and the error says what to do.",
+        "Number of processes that share the node's ports and work. `auto` starts one process per"
+        " processor, but never fewer than at the last start. Each process is a member of the"
+        " cluster. The limits `node.memory_watermark`, `limits.connections`,"
+        " `limits.unauthenticated` and `limits.in_flight_bytes_total` are divided among the"
+        " processes. If you set a smaller number than before, the node doesn't start, and the"
+        " error says what to do.",
         within=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
@@ -137,9 +141,10 @@ class NodeSection:
     )
     park_dead_letters: bool = BOOLEAN(
         False,
-        "If no queue accepts a dead letter, store it in the queue `$dead` of its virtual host,"
-        " instead of dropping it as RabbitMQ does. If `$dead` has more than 10,000 messages or 64"
-        " MiB of bodies, its oldest messages are dropped. The value must be the same on all nodes.",
+        "Like RabbitMQ, Leveret drops a dead letter that no queue accepts. If this setting is"
+        " true, the message goes to the queue `$dead` in its virtual host instead. If `$dead` has"
+        " more than 10,000 messages or 64 MiB of bodies, its oldest messages are dropped. The"
+        " value must be the same on all nodes.",
     )
     lost_after_s: float = SECONDS(
         5.0,
@@ -167,22 +172,23 @@ class AmqpSection:
         (), "Addresses for AMQP with TLS, usually port 5671."
     )
     tls_certificate: Path | None = FILE(
-        None, "PEM file with the certificate that the node shows to clients, and its chain."
+        None, "PEM file with the certificate chain that the node presents to clients."
     )
     tls_key: Path | None = FILE(None, "PEM file with the key of `tls_certificate`.")
     tls_ca: Path | None = FILE(
-        None, "PEM file with the authorities whose client certificates the node accepts."
+        None, "PEM file with the certificate authorities that may sign client certificates."
     )
     tls_verify: str = TEXT(
         "none",
-        "Whether clients must show a certificate from `tls_ca`.",
+        "Whether clients must present a certificate signed by an authority in `tls_ca`.",
         choices=("none", "optional", "required"),
     )
     tls_login_from: str = TEXT(
         "distinguished_name",
         "Which part of a client's certificate contains the user's name. This setting applies to"
-        " clients that log in with the mechanism EXTERNAL, which is available if `tls_verify` is"
-        " `optional` or `required`. RabbitMQ calls this setting `ssl_cert_login_from`.",
+        " clients that log in with the mechanism EXTERNAL. This mechanism is available if"
+        " `tls_verify` is `optional` or `required`. RabbitMQ calls this setting"
+        " `ssl_cert_login_from`.",
         choices=("distinguished_name", "common_name", "subject_alternative_name"),
     )
     tls_login_san_type: str = TEXT(
@@ -192,26 +198,27 @@ class AmqpSection:
     )
     tls_login_san_index: int = INTEGER(
         0,
-        "Position of the name among all names of the type `tls_login_san_type`, counted from 0."
-        " If the certificate has no such name, the login is refused.",
+        "Which name to use if the certificate has several of the type `tls_login_san_type`; 0 is"
+        " the first. If the certificate has no such name, the login is refused.",
         within=(0, 1000),
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses without TLS that the node announces to its clients. Needed if the node is in a"
-        " container, is behind a load balancer, or listens on all addresses of its machine.",
+        "Addresses that the node announces to clients for connections without TLS. Set them if the"
+        " node is in a container, is behind a load balancer, or listens on all addresses of its"
+        " machine.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses with TLS that the node announces to its clients. The node's certificate must"
-        " contain the names of the announced hosts.",
+        "Addresses that the node announces to clients for connections with TLS. The node's"
+        " certificate must contain the names of the announced hosts.",
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     heartbeat_s: int = WHOLE_SECONDS(
         60,
-        "Time between heartbeats that the node proposes to clients. 0 means no heartbeats. If a"
-        " client is silent for twice this time, the node closes the connection, and the client's"
+        "Heartbeat interval that the node proposes to clients. 0 means no heartbeats. If a client"
+        " is silent for twice this time, the node closes the connection, and the client's"
         " unacknowledged messages return to their queues.",
         within=(0, 65535),
     )
@@ -247,14 +254,15 @@ class AmqpSection:
     )
     backlog: int = INTEGER(
         1024,
-        "Number of connections that wait in the operating system until the node accepts them.",
+        "How many new connections the operating system queues until the node accepts them.",
         within=(1, 65535),
         at_limit="Further connections wait or are refused, depending on the system.",
     )
     server_product: str = TEXT(
         "RabbitMQ",
-        "Value of `product` in the server properties. Some libraries check it; Celery uses it to"
-        " decide how it sets the prefetch. The property `broker` always contains `Leveret`.",
+        "Value of `product` in the server properties. Some libraries check this value. For"
+        " example, Celery uses it to choose the kind of prefetch. The property `broker` always"
+        " contains `Leveret`.",
     )
     server_version: str = TEXT(
         "3.13.7",
@@ -270,7 +278,7 @@ class MqttSection:
         (), "Addresses for MQTT without TLS, usually port 1883."
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for MQTT with TLS, usually port 8883, with the certificates of `amqp`."
+        (), "Addresses for MQTT with TLS, usually port 8883. The certificates are set in `[amqp]`."
     )
     websocket: bool = BOOLEAN(
         False,
@@ -278,8 +286,8 @@ class MqttSection:
     )
     session_expiry_max_s: int = WHOLE_SECONDS(
         86400,
-        "How long a session can outlive its connection. MQTT 3.1.1 clients always get this time,"
-        " because they can't choose one. The value must be the same on all nodes.",
+        "The longest time that a session is kept after its client has disconnected. MQTT 3.1.1"
+        " clients can't choose a shorter time. The value must be the same on all nodes.",
         within=(1, 31_536_000),
         at_limit="The session is deleted with its messages and subscriptions.",
     )
@@ -293,7 +301,8 @@ class StompSection:
         (), "Addresses for STOMP without TLS, usually port 61613."
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for STOMP with TLS, usually port 61614, with the certificates of `amqp`."
+        (),
+        "Addresses for STOMP with TLS, usually port 61614. The certificates are set in `[amqp]`.",
     )
     websocket: bool = BOOLEAN(
         False,
@@ -307,24 +316,24 @@ class StreamSection:
 
     listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol without TLS, usually port 5552. If the node has several"
-        " processes, the second one uses the next port, and so on.",
+        "Addresses for the stream protocol without TLS, usually port 5552. With several processes,"
+        " the ports count up: 5552, 5553, and so on.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol with TLS, usually port 5551, with the certificates of"
-        " `amqp`. If the node has several processes, the second one uses the previous port, and so"
-        " on.",
+        "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set"
+        " in `[amqp]`. With several processes, the ports count down: 5551, 5550, and so on.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "The address that clients are told to connect to when they look for this node. Needed if"
-        " the node is in a container or behind a load balancer. Each node needs its own address.",
+        "Address that the node announces to stream clients. Set it if the node is in a container"
+        " or behind a load balancer. Each node needs its own address.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "The same for clients that use TLS. The node's certificate must contain the host.",
+        "Address that the node announces to stream clients that use TLS. The node's certificate"
+        " must contain the announced host.",
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
 
@@ -348,15 +357,15 @@ class StreamSection:
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessorsSection:
-    """Which hosts outside the cluster processors can call."""
+    """The web services that processors may call."""
 
     web_hosts: tuple[Listed, ...] = HOSTS(
         (),
-        "Hosts that processors can send web requests to. Each entry is a name, a domain with `*.`"
-        " before it, an address or a network. If an entry has no port, ports 80 and 443 are"
-        " allowed. Names work only for hosts with public addresses. To allow a private address,"
-        " list the address itself. If a processor calls any other host, it waits until you allow"
-        " the host. The value must be the same on all nodes.",
+        "Hosts that processors can send web requests to. Each entry is a host name, a pattern such"
+        " as `*.example.com`, an address or a network. If an entry has no port, ports 80 and 443"
+        " are allowed. Names work only for hosts with public addresses. To allow a private"
+        " address, list the address itself. If a host isn't listed, the processor waits until you"
+        " add the host. The value must be the same on all nodes.",
     )
 
 
@@ -371,7 +380,7 @@ class ManagementSection:
         " page.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for HTTPS, usually port 15671, with the certificate and key of `amqp`."
+        (), "Addresses for HTTPS, usually port 15671. The certificate and key are set in `[amqp]`."
     )
     metrics_listen: tuple[Address, ...] = ADDRESSES(
         (),
@@ -386,16 +395,17 @@ class PeersSection:
 
     listen: Address = ADDRESS(
         Address("127.0.0.1", PEER_PORT),
-        "Address for connections from the other nodes of the cluster. Set it on a node that starts"
-        " a new cluster, so that other nodes can join; otherwise, the node doesn't open the port."
-        " Connections from other machines require TLS, with the files in `tls_ca`,"
+        "Address for connections from the other nodes of the cluster. A node that starts a new"
+        " cluster opens this port only if you set the address. Without the port, no other node can"
+        " join. Connections from other machines require TLS, with the files in `tls_ca`,"
         " `tls_certificate` and `tls_key`. If nodes join with a token, these files are created"
         " automatically.",
         default_text="this node's address in `node.cluster`, or `127.0.0.1:25672` if"
         " `node.cluster` is empty",
     )
     tls_ca: Path | None = FILE(
-        None, "PEM file with an authority that signs only certificates of this cluster."
+        None,
+        "PEM file with the cluster's certificate authority. Use this authority for nothing else.",
     )
     tls_certificate: Path | None = FILE(None, "PEM file with this node's certificate.")
     tls_key: Path | None = FILE(None, "PEM file with this node's key.")
@@ -426,8 +436,9 @@ class StorageSection:
     reserve_bytes: int = SIZE(
         64 * MIB,
         "Disk space that the node reserves, so that it can still store acknowledgements when the"
-        " disk is full. Acknowledgements are needed to free other space. Messages that are on"
-        " their way when the disk fills up also use the reserve. 0 means no reserve.",
+        " disk is full. Without acknowledgements, the node couldn't delete any messages. The"
+        " reserve also holds the messages that are just arriving when the disk fills up. 0 means"
+        " no reserve.",
         within=(0, GIB),
         at_limit="The node stores nothing until the disk has space again.",
     )
@@ -452,9 +463,9 @@ class ConsensusSection:
 
     shards: int = INTEGER(
         8,
-        "Number of Raft groups among which the durable queues are divided. To increase the number,"
-        " change it on one node after the other. New queues use the new groups once all nodes have"
-        " the new number.",
+        "Number of Raft groups that store the durable queues. To increase the number, change this"
+        " setting on each node in turn. New queues use the new groups once all nodes have the new"
+        " number.",
         within=(1, 64),
     )
     copies: int = INTEGER(
@@ -466,21 +477,21 @@ class ConsensusSection:
     )
     replace_after_s: float = SECONDS(
         600.0,
-        "How long a node can be unavailable before other nodes get replicas in its place.",
+        "How long a node can be unavailable before its replicas are rebuilt on other nodes.",
         within=(1, 1e9),
     )
     move_bytes_per_s: int = SIZE(
         32 * MIB,
-        "How much data per second a node sends to other nodes that get new replicas. The limit"
-        " prevents this transfer from slowing down clients. 0 means no limit. The limit doesn't"
-        " apply to new data from clients, or to nodes that catch up after a restart.",
+        "How many bytes per second a node may send when it copies replicas to other nodes. The"
+        " limit prevents this transfer from slowing down clients. 0 means no limit. The limit"
+        " doesn't apply to new data from clients, or to nodes that catch up after a restart.",
         within=(0, None),
         at_limit="The transfer takes longer.",
     )
     heartbeat_s: float = SECONDS(
         0.1,
-        "Time between the heartbeats that a leader sends to the other members while it has nothing"
-        " else to send. Must be less than half of `election_timeout_min_s`.",
+        "How often an idle leader sends a heartbeat to the other members. Must be less than half"
+        " of `election_timeout_min_s`.",
         within=(0.01, 10),
     )
     election_timeout_min_s: float = SECONDS(
@@ -496,7 +507,7 @@ class ConsensusSection:
     )
     quorum_timeout_s: float = SECONDS(
         1.0,
-        "How long a leader stays the leader if no majority answers.",
+        "How long a leader waits for answers from a majority of the members.",
         within=(0.05, 120),
         at_limit="The leader steps down, and confirms wait until there is a majority again.",
     )
@@ -520,7 +531,8 @@ class LimitsSection:
 
     connections: int = INTEGER(
         10_000,
-        "Number of client connections; fewer if the process can't open enough files.",
+        "Maximum number of client connections. The limit is lower if the process can't open enough"
+        " files.",
         within=(1, 1_000_000),
         at_limit="A further connection is closed immediately, with a warning in the log.",
     )
@@ -528,8 +540,10 @@ class LimitsSection:
         1_000,
         "Number of connections that haven't logged in yet, on all client ports together.",
         within=(1, 1_000_000),
-        at_limit="For each further connection, the node closes the oldest one that hasn't logged"
-        " in. Clients that have logged in aren't affected.",
+        at_limit=(
+            "When another client connects, the node closes the oldest connection that hasn't"
+            " logged in. Clients that have logged in aren't affected."
+        ),
     )
     refused_login_delay_s: float = SECONDS(
         1.0,
@@ -539,9 +553,9 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Total size of a connection's messages that the cluster hasn't stored yet. Messages in"
-        " open transactions have a separate limit of the same size; a channel that exceeds it is"
-        " closed.",
+        "Limits the total size of the messages that a connection has published but the cluster"
+        " hasn't stored yet. The same limit applies separately to open transactions; a channel"
+        " that exceeds it in a transaction is closed.",
         within=(64 * KIB, GIB),
         at_limit="The node stops reading from the connection until the cluster has stored some of"
         " its messages. Nothing is lost.",
@@ -555,12 +569,14 @@ class LimitsSection:
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
-        "Total size of all complete messages on this node that the cluster hasn't stored yet."
-        " Messages that have arrived only in part have a separate limit of the same size; beyond"
-        " it, the node receives them one at a time.",
+        "Limits the total size of the messages that this node has received but the cluster hasn't"
+        " stored yet. The same limit applies separately to partly received messages: if they"
+        " exceed it, the node receives only one message at a time.",
         within=(MIB, 64 * GIB),
-        at_limit="The node stops reading from publishers until a quarter of this size is free."
-        " Consumers continue.",
+        at_limit=(
+            "The node stops reading from publishers until the total has fallen to three quarters"
+            " of the limit. Consumers continue."
+        ),
     )
 
 
@@ -570,8 +586,8 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Memory for the events of tasks, dead letters and traced messages, including the copies"
-        " that the node keeps for another node. 0 turns the recording off.",
+        "Memory for recording what happens to tasks, dead letters and traced messages. It also"
+        " holds copies of another node's events. 0 turns the recording off.",
         within=(0, 4 * GIB),
         at_limit="The oldest events are dropped.",
     )

@@ -70,7 +70,7 @@ async def set_global_parameter(
     said='the name of the cluster is now "{name}"',
 )
 async def set_cluster_name(parts: NodeParts, name: str) -> Outcome:
-    """Set the name of the cluster that clients and the management API show.
+    """Set the cluster name, as shown to clients and in the management API.
 
     The nodes still recognize each other by the setting node.cluster_name.
     """

@@ -128,7 +128,7 @@ async def preview_policy(
     *,
     is_operator: bool = False,
 ) -> PolicyReach:
-    """Show which queues and exchanges a policy would apply to, without setting it."""
+    """Preview which queues and exchanges a policy would apply to. The policy isn't set."""
     model = await fresh_with(parts, vhost=vhost)
     given = _wanted(vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator)
     wanted = _checked(parts, given)
@@ -187,7 +187,7 @@ async def set_policy(
 set_policy.also(
     "set_operator_policy",
     said='operator policy "{name}" was set',
-    text="""Set limits that no other policy can exceed.
+    text="""Set an operator policy, which caps other policies.
 
     An operator policy applies in addition to the normal one, and the smaller number wins. It
     can set delivery-limit, expires, max-length, max-length-bytes, message-ttl, overflow and

@@ -60,7 +60,7 @@ class ProcessorSeen(msgspec.Struct, frozen=True, kw_only=True):
 async def set_processor(
     parts: NodeParts, vhost: VirtualHost, name: str, definition: str
 ) -> Outcome:
-    """Set a processor, which changes the messages of a queue.
+    """Create or replace the processor NAME.
 
     A processor takes messages from a queue, changes them, and publishes the results.
     DEFINITION is a JSON object; the guide to processors describes each type. An existing
@@ -126,7 +126,7 @@ async def clear_processor(parts: NodeParts, vhost: VirtualHost, name: str) -> Ou
     http=("GET /api/processors", "GET /api/processors/{vhost}"),
 )
 async def list_processors(parts: NodeParts, vhost: str | None = None) -> Listed[ProcessorSeen]:
-    """List processors, their nodes, and what they have done.
+    """List processors with their nodes and statistics.
 
     Examples:
       leveret ctl list_processors

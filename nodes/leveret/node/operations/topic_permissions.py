@@ -77,7 +77,7 @@ async def clear_topic_permissions(
     vhost: VirtualHost,
     exchange: Annotated[str | None, Word()] = None,
 ) -> Outcome:
-    """Let USER use all routing keys again.
+    """Remove the topic permissions of USER.
 
     This applies to EXCHANGE, or to all exchanges if you do not name one.
 

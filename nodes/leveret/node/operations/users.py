@@ -69,7 +69,7 @@ def check_patterns(*patterns: str) -> None:
     " leveret ctl set_permissions -p / {user} '.*' '.*' '.*'",
 )
 async def add_user(parts: NodeParts, user: str, password: NewPassword) -> Outcome:
-    """Add USER, who cannot use any virtual host yet.
+    """Add USER, without any permissions.
 
     If you do not give a PASSWORD, the command asks for it, or reads it from the standard
     input. That is safer, because other users of the machine can see the arguments of a
@@ -101,7 +101,7 @@ async def put_user(
     password_hash: str | None = None,
     hashing_algorithm: str | None = None,
 ) -> Outcome:
-    """Add or replace a user. Without a password or its hash, nobody can log in as this user."""
+    """Add or replace a user. To allow logins, give a password or a password hash."""
     if tags is None:
         raise ControlError("refused", "tags_not_present")
     given = UserDefinition(user, password, password_hash, hashing_algorithm, tags)
@@ -120,7 +120,7 @@ async def put_user(
 
 @operation(right=ADMINISTRATOR, http="DELETE /api/users/{user}", said='user "{user}" is deleted')
 async def delete_user(parts: NodeParts, user: str) -> Outcome:
-    """Delete USER with all permissions.
+    """Delete USER and this user's permissions.
 
     Connections of this user are closed.
 
@@ -325,7 +325,7 @@ async def permission_test(
     name: str = "",
     routing_key: str | None = None,
 ) -> PermissionAnswer:
-    """Show whether a user has a right to a queue or an exchange, and why.
+    """Show whether a user may access a queue or an exchange, and why.
 
     With a routing key, it also checks the topic permissions.
     """

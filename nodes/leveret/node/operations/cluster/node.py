@@ -207,7 +207,7 @@ async def set_vm_memory_high_watermark(parts: NodeParts, watermark: str) -> Memo
 
 @operation(said="the certificates were read, and new connections use them")
 async def reload_certificates(parts: NodeParts) -> Outcome:
-    """Read the TLS certificates for clients again.
+    """Reload the TLS certificates of the client ports.
 
     A node also does this on its own, some seconds after the files have changed. Open
     connections stay open, and new ones get the new certificate. If the files cannot be used,
@@ -248,7 +248,7 @@ async def log(
     count: int = COUNT_MAX,
     node: str = "",
 ) -> list[LogEvent]:
-    """Show a node's latest log events. You can filter them by their lowest level and by text."""
+    """Show a node's latest log events. You can filter them by minimum level and by text."""
     member = find_member(parts, node or parts.identity.name)
     return await parts.admin.ask(
         NodeId(member.id),

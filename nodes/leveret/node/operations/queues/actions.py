@@ -72,7 +72,7 @@ def _said(state: str, done: PauseDone, arguments: Mapping[str, object]) -> str:
 
 @operation(right=OnQueues(queue="configure"), said=partial(_said, "paused"))
 async def pause_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> PauseDone:
-    """Stop all deliveries of QUEUE.
+    """Stop delivering messages from QUEUE.
 
     The queue still accepts messages, and consumers can acknowledge what they have. It stays
     paused after a restart, until you call resume_queue.
@@ -86,7 +86,7 @@ async def pause_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> Pause
 
 @operation(right=OnQueues(queue="configure"), said=partial(_said, "running"))
 async def resume_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> PauseDone:
-    """Start the deliveries of QUEUE again.
+    """Deliver messages from a paused QUEUE again.
 
     Examples:
       leveret ctl resume_queue -p shop orders
@@ -146,7 +146,7 @@ async def cancel_delayed_here(parts: NodeParts, uid: int, sequence: int | None) 
 async def discard_messages(
     parts: NodeParts, vhost: str, queue: str, sequences: list[int]
 ) -> Cancelled:
-    """Delete the messages with these sequence numbers, which `peek` shows."""
+    """Delete messages by their sequence numbers. To find these numbers, use `peek`."""
     _check_count(sequences)
     found = await find_queue(parts, vhost, queue)
     return await ask_leader(parts, found, discard_messages_here, sequences=sequences)
@@ -171,7 +171,7 @@ def _check_count(sequences: Sequence[int]) -> None:
 
 @operation(right=OnQueues(queue="read"), http="GET /api/queues/{vhost}/{queue}/origins")
 async def list_origins(parts: NodeParts, vhost: str, queue: str, after: int = 0) -> OriginsSeen:
-    """List the queues in which the next 1,000 messages after this sequence number died.
+    """List the source queues of up to 1,000 dead letters, starting after a sequence number.
 
     To continue, use `last` from the reply as the next `after`.
     """

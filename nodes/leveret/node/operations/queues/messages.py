@@ -134,7 +134,7 @@ async def list_delayed(
     count: int = 10,
     body_bytes: int = 200,
 ) -> list[MessageSeen]:
-    """List the delayed messages of QUEUE, the next one first.
+    """List the delayed messages of QUEUE, sorted by due time.
 
     Examples:
       leveret ctl list_delayed reminders
