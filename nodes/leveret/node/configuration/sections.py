@@ -217,8 +217,8 @@ class AmqpSection:
     )
     heartbeat_s: int = WHOLE_SECONDS(
         60,
-        "Heartbeat interval that the node proposes to clients. 0 means no heartbeats. If a client"
-        " is silent for twice this time, the node closes the connection, and the client's"
+        "Time between heartbeats, which the node proposes to clients. 0 means no heartbeats. If a"
+        " client is silent for twice this time, the node closes the connection, and the client's"
         " unacknowledged messages return to their queues.",
         within=(0, 65535),
     )

@@ -54,7 +54,7 @@ class _Watched(msgspec.Struct, frozen=True):
 
 @operation(right=IN_VHOSTS, http="GET /api/queues/{vhost}/{queue}/diagnosis")
 async def diagnose_queue(parts: NodeParts, vhost: str, queue: str) -> Diagnosis:
-    """Watch QUEUE for a second, and show what limits it.
+    """Watch QUEUE for a second, and show its bottleneck.
 
     Examples:
       leveret ctl diagnose_queue -p shop orders
