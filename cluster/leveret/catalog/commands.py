@@ -389,6 +389,14 @@ class GrowShards(Command[Cluster], frozen=True, gc=False, tag=30):
 
 
 AnyCommand: TypeAlias = Command[Entity]
+
+
+class DeclareQueueNear(DeclareQueue, frozen=True, gc=False, tag=31):
+    """The same as `DeclareQueue`, but of the shards with the fewest queues, it prefers `shards`."""
+
+    shards: tuple[Positive, ...]
+
+
 _NEEDS: Final[dict[type, int]] = {
     TellProgram: 2,
     SetParameter: 3,
@@ -397,6 +405,7 @@ _NEEDS: Final[dict[type, int]] = {
     TellLocation: 3,
     PausePlacing: 3,
     GrowShards: 3,
+    DeclareQueueNear: 4,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

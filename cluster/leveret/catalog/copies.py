@@ -171,9 +171,9 @@ def is_replicated(*, durable: bool, exclusive: bool, auto_delete: bool) -> bool:
     return durable and not exclusive and not auto_delete
 
 
-def pick_shard(loads: Sequence[int]) -> int:
-    """Return the shard group (1..n) with the fewest queues, the lowest number among equals.
+def pick_shard(loads: Sequence[int], near: Sequence[int] = ()) -> int:
+    """Return the shard (1..n) with the fewest queues; among equals, the first one that is near.
 
     loads: the number of queues of shard 1, 2, ... n; not empty.
     """
-    return min(range(len(loads)), key=loads.__getitem__) + 1
+    return min(range(1, len(loads) + 1), key=lambda shard: (loads[shard - 1], shard not in near))

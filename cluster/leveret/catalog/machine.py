@@ -66,6 +66,7 @@ class CatalogMachine:
             c.Bind: self._bind,
             c.Unbind: self._unbind,
             c.DeclareQueue: self._declare_queue,
+            c.DeclareQueueNear: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
             c.RegisterNode: self._register_node,
             c.AdmitNode: self._admit_node,
@@ -470,7 +471,9 @@ class CatalogMachine:
             durable=command.durable, exclusive=command.exclusive, auto_delete=command.auto_delete
         ):
             shards = range(1, cluster.shards + 1)
-            shard = pick_shard([len(self.model.queues_in_shard(number)) for number in shards])
+            loads = [len(self.model.queues_in_shard(number)) for number in shards]
+            near = command.shards if isinstance(command, c.DeclareQueueNear) else ()
+            shard = pick_shard(loads, near)
         queue = Queue(
             uid=self.model.uid_next,
             vhost=command.vhost,

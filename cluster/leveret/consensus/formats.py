@@ -18,7 +18,8 @@ from typing import Final
 NEWEST: Final = 4
 """1: the first release. 2: the catalog keeps the agreement, and each member's program. 3: it keeps
 runtime parameters, and which nodes have a copy of which group. 4: shards keep the chunks,
-stored offsets and consumer groups of the stream protocol, and members apply early entries."""
+stored offsets and consumer groups of the stream protocol, members apply early entries, and a
+new queue can prefer some shards."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, cast
 
+from msgspec.structs import asdict
+
 from leveret.amqp import errors, spec
 from leveret.amqp.fields import encode_table
 from leveret.broker import arguments, stream_arguments
@@ -12,6 +14,7 @@ from leveret.broker.queues.messages import Count, Purge, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareQueue,
+    DeclareQueueNear,
     DeleteQueue,
 )
 from leveret.catalog.model import Queue
@@ -67,6 +70,16 @@ async def declare_queue(channel: ChannelState, method: spec.QueueDeclare) -> Met
     raise no_queue(channel, queue.name)
 
 
+def _near(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
+    """Prefer a shard that this node leads: the client that declares a queue often uses it, too."""
+    shards = channel.services.directory.logs.shards
+    led = tuple(number for number, shard in shards.items() if shard.leader == command.node)
+    near = DeclareQueueNear(**asdict(command), shards=led)
+    is_known = near.needs <= channel.services.catalog.model.format
+    is_spread = any(shard.leader not in (None, command.node) for shard in shards.values())
+    return near if is_known and is_spread else command
+
+
 async def _make_queue(channel: ChannelState, method: spec.QueueDeclare) -> tuple[Queue, bool]:
     """Return the queue that is declared, and whether it was made for that."""
     vhost, name = channel.vhost, without_line_ends(method.queue)
@@ -98,20 +111,18 @@ async def _make_queue(channel: ChannelState, method: spec.QueueDeclare) -> tuple
         if isinstance(dead_letters, str):
             check(channel, "queue", name, "read")
             check(channel, "exchange", dead_letters, "write")
-        done = await declare(
-            channel,
-            DeclareQueue(
-                vhost,
-                name,
-                method.durable,
-                method.exclusive,
-                method.auto_delete,
-                encode_table(table),
-                channel.services.directory.node,
-                channel.services.directory.boot,
-                channel.connection.session.number if method.exclusive else 0,
-            ),
+        command = DeclareQueue(
+            vhost,
+            name,
+            method.durable,
+            method.exclusive,
+            method.auto_delete,
+            encode_table(table),
+            channel.services.directory.node,
+            channel.services.directory.boot,
+            channel.connection.session.number if method.exclusive else 0,
         )
+        done = await declare(channel, _near(channel, command))
         current = cast("Queue", done.entity)
         if done.outcome == "created":
             return current, True

@@ -1,0 +1,26 @@
+"""A new queue gets a leader on the node of the client that declares it, as in RabbitMQ."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from chaos.simulation.world import SHARDS, World, run, until
+from leveret.amqp import spec
+from tests.support.message_costs import open_at
+
+
+@pytest.mark.parametrize("near", range(1, SHARDS + 1))
+def test_a_queue_is_led_near_its_client_while_the_shards_stay_equally_full(near: int) -> None:
+    async def main(world: World) -> list[int]:
+        world.start()
+        assert await until(lambda: world.are_serving, within_s=30)
+        await trio.sleep(15)  # until the leaders are spread
+        node = world.leader(near)
+        client = await open_at(world, node)
+        for name in ("first", "second"):
+            await client.call(spec.QueueDeclare(queue=name, durable=True), spec.QueueDeclareOk)
+        model = world.replicas(node).machines[0].model
+        return [model.queue("/", name).shard for name in ("first", "second")]
+
+    assert [near, SHARDS + 1 - near] == run(1, main)[0]
