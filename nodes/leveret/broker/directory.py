@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from .queues.replicated.state import QueueState
     from .queues.seams import Selector
     from .routing.router import Routers
+    from .tracing.spans import Spans
 
 
 MAILBOX_MAX: Final = 1 << 22
@@ -81,8 +82,12 @@ class Directory:
         parks_dead_letters: bool = False,
         durability: str = "synced",
         trace_bytes: int = 0,
+        spans: Spans | None = None,
     ) -> None:
-        """durability: of queues for which nothing else says it. trace_bytes: see `Recorder`."""
+        """durability: of queues for which nothing else says it.
+
+        trace_bytes, spans: see `Recorder`.
+        """
         self._record_of = record_of
         self._timers = timers
         self._compile_selector = compile_selector
@@ -107,6 +112,7 @@ class Directory:
             reasons=self._reasons,
             now_ms=wall_clock_ms,
             memory_bytes=trace_bytes,
+            spans=spans,
         )
         self.tallies = Tallies(catalog, links)
         self.parking = Parking(

@@ -16,6 +16,7 @@ import trio
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
 
+from . import tracing
 from .core.consumer import PREFETCH, consume_arguments
 from .core.content import Body, octets_of, template_of
 from .core.requests import REPLY_QUEUE, answer_to
@@ -137,6 +138,8 @@ class Channel(Declarations):
             >>> trio.run(main)
             312
         """
+        if tracing.tracer is not None:
+            properties = tracing.sent(exchange, routing_key, properties)
         template = template_of(properties)
         octets = octets_of(body)
         connection = self._connection

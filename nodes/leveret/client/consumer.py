@@ -172,7 +172,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
         except Undecodable as error:
             return error
         try:
-            with tracing.extracted(message.headers):
+            with tracing.processing(message, self._queue):
                 handling = self._handler(value, message)
                 if not isinstance(handling, Awaitable):
                     raise TypeError(  # noqa: TRY301 - as whatever a handler raises

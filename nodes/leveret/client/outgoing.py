@@ -38,6 +38,7 @@ class PublisherFace(Generic[A]):
         self._channel = channel
         self._routing_key = routing_key
         self._exchange = exchange
+        self._properties = properties
         self._template = template_of(properties)
         self._mandatory = mandatory
         self._window = window
@@ -61,6 +62,11 @@ class PublisherFace(Generic[A]):
         if len(errors) > 1:
             errors[0].add_note(f"and {len(errors) - 1} more of the publisher's messages failed")
         raise errors[0]
+
+    def _traced(self, routing_key: str | None, properties: Properties | None) -> Properties | None:
+        """Create the span of one message, and return its properties."""
+        key = self._routing_key if routing_key is None else routing_key
+        return tracing.sent(self._exchange, key, properties or self._properties)
 
 
 @dataclass(frozen=True)

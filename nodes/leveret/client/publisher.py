@@ -8,6 +8,7 @@ import trio
 
 from leveret.amqp import Properties
 
+from . import tracing
 from .core.content import Body, octets_of, template_of
 from .core.outcome import Outcome
 from .core.window import PendingPublish
@@ -66,6 +67,8 @@ class Publisher(PublisherFace[Asking]):
             >>> trio.run(main)
         """
         await self.ready()
+        if tracing.tracer is not None:
+            properties = self._traced(routing_key, properties)
         template = self._template if properties is None else template_of(properties)
         octets = body if type(body) is bytes else octets_of(body)
         pending = self._channel._core.publish(

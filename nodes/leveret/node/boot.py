@@ -33,6 +33,7 @@ from leveret.broker.directory import Directory
 from leveret.broker.passwords import hash_as_rabbitmq
 from leveret.broker.policies.in_force import Policies
 from leveret.broker.routing.router import Routers
+from leveret.broker.tracing.spans import Spans
 from leveret.consensus import Replicas
 from leveret.processors.here import Processors
 from leveret.processors.place import Surroundings
@@ -67,6 +68,7 @@ from .operations.queue_pasts import QueuePasts
 from .operations.rates import Flows, RateMeter
 from .operations.registry import OPERATIONS
 from .outside import REAL, Outside
+from .span_export import export_spans
 from .start import forget_others, merge_later, register, unless_stopped, until_voters
 
 log = logging.getLogger(__name__)
@@ -212,6 +214,8 @@ async def _run(
             nursery.start_soon(parts.rates.run, directory.now_ms, directory.depth)
             nursery.start_soon(parts.pasts.run)
             nursery.start_soon(directory.recorder.run)
+            if directory.recorder.spans is not None:
+                nursery.start_soon(export_spans, directory.recorder.spans, config)
             nursery.start_soon(admin.run)
             await nursery.start(replicas.run)
             if member.listen is not None:  # alone, there is nobody to come or go
@@ -301,6 +305,7 @@ def _services(ground: Ground, supervisor: Supervisor, timers: Timers) -> Service
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
         trace_bytes=config.tracing.memory_bytes,
+        spans=Spans(outside.secret_bytes) if config.tracing.otlp_url else None,
     )
     CatalogFollower(directory)
     for number, machine in enumerate(ground.shards, 1):

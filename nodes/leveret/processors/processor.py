@@ -297,6 +297,7 @@ class ProcessorActor(Actor[object]):
         for run in parcel.take_runs(self.ref):
             exchange = self.place.exchange(run.exchange)
             run.is_told, run.sender = True, self._origin
+            run.is_recorded = self._recorder.is_loud(self.place.uid, run.records[0])
             if exchange is None:
                 self.tally.waits_for = f"there is no exchange {run.exchange!r} to publish to"
                 run.taken = 0

@@ -43,6 +43,7 @@ BEGINNING: Final = 1_000
 """Characters of an answer that a failed message carries."""
 REFUSED_S: Final = 10.0
 """Rest before a host that may not be called is tried again: its name may lead elsewhere then."""
+_TRACEPARENT: Final = re.compile(r"[0-9a-f-]{55}")
 IN_URLS: Final = "%/?&=:@!$'()*+,;~[]"
 """What means something in a URL, and stays as its author wrote it."""
 IDLE_S: Final = 30.0
@@ -267,6 +268,9 @@ class Calling:
         }
         if kind:
             default["content-type"] = kind
+        context = (taken.properties.headers or {}).get("traceparent")
+        if isinstance(context, str) and _TRACEPARENT.fullmatch(context):
+            default["traceparent"] = context
         if isinstance(definition, WebHook):
             default["webhook-id"] = name
         headers += [(name, text) for name, text in default.items() if name not in given]

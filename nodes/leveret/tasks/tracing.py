@@ -14,8 +14,13 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.client import Properties
+from leveret.client import tracing as messages
+
 from . import signals, states
 from .current import running
+from .endpoint.postbox import REPLIES, STREAM
+from .events import EXCHANGE as EVENTS
 from .exceptions import ImproperlyConfigured
 
 try:
@@ -49,9 +54,7 @@ class _Spans:
             attributes={
                 "celery.action": "apply_async",
                 "celery.task_name": sender,
-                "messaging.system": "rabbitmq",
-                "messaging.message.id": headers["id"],
-                "messaging.destination.name": routing_key,
+                **_messaging("send", headers["id"], routing_key),
             },
         ):
             propagate.inject(headers)
@@ -60,6 +63,7 @@ class _Spans:
         """A task begins."""
         now = running.get()
         headers = now[1].headers if now is not None else {}
+        delivery = now[1].delivery_info if now is not None else {}
         span = self._tracer.start_span(
             f"run/{sender.name}",
             _told(headers),
@@ -67,7 +71,7 @@ class _Spans:
             {
                 "celery.action": "run",
                 "celery.task_name": sender.name,
-                "messaging.message.id": task_id,
+                **_messaging("process", task_id, str(delivery.get("routing_key") or "")),
                 "celery.retries": now[1].retries if now is not None else 0,
             },
         )
@@ -88,9 +92,14 @@ class _Spans:
         if isinstance(retval, BaseException) and state in states.EXCEPTION_STATES:
             span.record_exception(retval)
             if state == states.FAILURE:
+                span.set_attribute("error.type", type(retval).__qualname__)
                 span.set_status(Status(StatusCode.ERROR, str(retval)))
         span.end()
         context.detach(token)
+
+
+def _messaging(operation: str, task_id: str, routing_key: str) -> dict[str, str]:
+    return messages.attributes(operation, routing_key, routing_key, Properties(message_id=task_id))
 
 
 def _told(headers: dict[str, Any]) -> Context:
@@ -99,7 +108,12 @@ def _told(headers: dict[str, Any]) -> Context:
 
 
 def instrument(provider: trace.TracerProvider | None = None) -> None:
-    """Have a span for each call of a task, and for each run; provider: None is the global one."""
+    """Create a span for each call and each run of a task, and for messages of `leveret.client`.
+
+    provider: None stands for the global one.
+    """
+    messages.instrument(provider)
+    messages.ignored.update((STREAM, REPLIES, EVENTS, "workflow."))
     spans = _Spans(trace.get_tracer("leveret.tasks", tracer_provider=provider))
     for signal, handler in (
         (signals.before_task_publish, spans.called),
@@ -110,6 +124,7 @@ def instrument(provider: trace.TracerProvider | None = None) -> None:
 
 
 def uninstrument() -> None:
-    """Have no more spans."""
+    """Create no more spans."""
+    messages.uninstrument()
     for signal in (signals.before_task_publish, signals.task_prerun, signals.task_postrun):
         signal.disconnect(dispatch_uid="leveret.tasks.tracing")

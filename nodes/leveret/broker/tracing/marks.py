@@ -12,6 +12,7 @@ Marks are made for every task, so they are cut out of the stored message without
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -44,10 +45,10 @@ _KEPT_FIRST: Final = ("task", "id", "parent_id", "root_id", "retries", "tracepar
 Octets = bytes | memoryview
 
 
-def is_always_recorded(record: Octets) -> bool:
+def is_always_recorded(record: Octets, signs: Iterable[bytes] = ALWAYS) -> bool:
     """Whether a stored message is a dead letter, or belongs to a task or a workflow."""
     header_at, body_at = places_of(record)
-    return record[1] > 127 or any(map(bytes(record[header_at:body_at]).__contains__, ALWAYS))
+    return record[1] > 127 or any(map(bytes(record[header_at:body_at]).__contains__, signs))
 
 
 def full_mark(record: Octets) -> bytes:

@@ -33,6 +33,7 @@ from .marks import (
     sample_of,
     short_mark,
 )
+from .spans import TRACEPARENT, Spans
 
 log = logging.getLogger(__name__)
 
@@ -84,8 +85,10 @@ class Recorder:
         reasons: Reasons,
         now_ms: Callable[[], int],
         memory_bytes: int,
+        spans: Spans | None = None,
     ) -> None:
-        """memory_bytes: for events; 0 turns the recorder off."""
+        """memory_bytes: for events; 0: none are kept. spans: gets the reports too, if given."""
+        self.spans = spans
         self._model = catalog.model
         self._policies = policies
         self._reasons = reasons
@@ -93,6 +96,8 @@ class Recorder:
         self.is_on = memory_bytes > 0
         self.signs: tuple[bytes, ...] = ALWAYS if self.is_on else ()
         """If a content header contains one of these, its run has to be `is_recorded`."""
+        if spans is not None:
+            self.signs += (TRACEPARENT,)
         self.quiet: set[int] = set()
         """Queues that are known to have nothing to record."""
         self._loud: set[int] = set()
@@ -156,7 +161,7 @@ class Recorder:
         exchange = self._model.exchange(vhost, run.exchange)
         definition = {} if exchange is None else self._policies.exchange_definition(exchange)
         place = _Place(vhost, "", _samples(definition))
-        if self.is_on and (run.is_recorded or place.samples):
+        if self.signs and (run.is_recorded or place.samples):
             self._report(len(run.records), self._published, place, "unroutable", run, 0)
 
     def delivered(
@@ -199,6 +204,10 @@ class Recorder:
         if place is not None:
             self._report(len(records), self._left, place, kind, records, details)
 
+    def is_loud(self, source: int, made: Octets) -> bool:
+        """Whether what a processor made of a message of a queue has to be `is_recorded`."""
+        return source in self._loud and is_always_recorded(made, self.signs)
+
     def follow(self, source: int, destination: int) -> None:
         """Report that messages move from one queue to another."""
         if source in self._loud:
@@ -230,10 +239,11 @@ class Recorder:
             place = self._places[uid] = _Place(queue.vhost, queue.name, samples, is_stream(queue))
         if uid in self._loud:
             return place
-        if self._copies is not None:
-            if is_loud or (first is not None and is_always_recorded(first)):
+        if self.signs:
+            if is_loud or (first is not None and is_always_recorded(first, self.signs)):
                 self._make_loud(uid)
-                self._copies.announce(uid)
+                if self._copies is not None:
+                    self._copies.announce(uid)
                 return place
             if place.samples:
                 return place
@@ -271,13 +281,17 @@ class Recorder:
         for is_by_policy, packed in zip((False, True), self._packed, strict=True):
             if packed and self._copies is not None:
                 self._copies.write(b"".join(packed), self._now_ms(), is_by_policy=is_by_policy)
-                packed.clear()
+            packed.clear()
 
     def _published(
         self, at_ms: int, place: _Place, kind: Kind, run: PublishRun, start: int
     ) -> None:
         records = run.records[start:]
-        if not run.is_recorded:
+        if self.spans is not None:
+            destination = place.queue or run.exchange or run.routing_key
+            self.spans.add(at_ms, kind, place.vhost, destination, records)
+            records = _wanted(place, records)  # a trace context alone isn't a reason
+        elif not run.is_recorded:
             records = _sampled(place, records)
         if not records:
             return
@@ -305,6 +319,9 @@ class Recorder:
         is_held = not no_ack and not place.is_stream
         if len(held) > HELD_MAX:
             held.clear()
+        if self.spans is not None:
+            messages = list(messages)
+            self.spans.delivered(at_ms, uid, *place[:2], messages, is_held=is_held)
         marks: tuple[list[bytes], list[bytes]] = ([], [])
         for sequence, record, again in messages:
             mark = short_mark(record) if is_loud else None
@@ -329,6 +346,8 @@ class Recorder:
         sequences: Iterable[int],
         details: Sequence[str],
     ) -> None:
+        if self.spans is not None:
+            self.spans.settled(at_ms, kind, uid, sequences)
         take = self._held.pop
         marks = [mark for sequence in sequences if (mark := take((uid, sequence), None))]
         self._add(at_ms, kind, place, by, details, marks)
@@ -341,8 +360,10 @@ class Recorder:
         records: Sequence[Octets],
         details: Sequence[str],
     ) -> None:
+        if self.spans is not None:
+            self.spans.add(at_ms, kind, place.vhost, place.queue, records)
         if kind != "dead_lettered":
-            records = [one for one in records if is_always_recorded(one) or _sampled(place, [one])]
+            records = _wanted(place, records)
         self._add(at_ms, kind, place, BROKER, details, list(map(full_mark, records)))
 
     def _add(
@@ -363,6 +384,11 @@ class Recorder:
 def _samples(definition: Mapping[str, object]) -> int:
     percent = definition.get(POLICY_KEY)
     return int(SAMPLES * percent / 100) if isinstance(percent, (int, float)) else 0
+
+
+def _wanted(place: _Place, records: Iterable[Any]) -> list[Any]:
+    """Return the messages that are always recorded, or that the policy traces."""
+    return [one for one in records if is_always_recorded(one) or _sampled(place, [one])]
 
 
 def _sampled(place: _Place, records: list[Any]) -> list[Any]:

@@ -15,6 +15,7 @@ from typing import Self
 
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
+from leveret.client import tracing
 from leveret.client.core.consumer import PREFETCH, consume_arguments
 from leveret.client.core.content import Body, octets_of, template_of
 from leveret.client.core.outcome import Outcome
@@ -90,6 +91,8 @@ class Channel(Declarations):
             ...         print(error.reply_code)
             312
         """
+        if tracing.tracer is not None:
+            properties = tracing.sent(exchange, routing_key, properties)
         octets = octets_of(body)
         header = template_of(properties).encode(len(octets))
         connection = self._connection

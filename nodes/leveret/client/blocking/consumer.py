@@ -176,7 +176,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
         except Undecodable as error:
             return error
         try:
-            with tracing.extracted(message.headers):
+            with tracing.processing(message, self._queue):
                 self._handler(value, message)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried
             return error

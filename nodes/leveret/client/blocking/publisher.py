@@ -6,6 +6,7 @@ import threading
 from typing import Self
 
 from leveret.amqp import Properties
+from leveret.client import tracing
 from leveret.client.core.content import Body, octets_of, template_of
 from leveret.client.core.outcome import Outcome
 from leveret.client.core.window import PendingPublish
@@ -71,6 +72,8 @@ class Publisher(PublisherFace[Asking]):
         if self.in_flight >= self._window:
             self._wait_until(self._window - 1)
         octets = body if type(body) is bytes else octets_of(body)
+        if tracing.tracer is not None:
+            properties = self._traced(routing_key, properties)
         template = self._template if properties is None else template_of(properties)
         with connection._lock:
             pending = self._channel._core.publish(

@@ -33,6 +33,7 @@ from .units import (
     SIZE,
     TEXT,
     TOKEN,
+    URL,
     WATERMARK,
     WHOLE_SECONDS,
     Member,
@@ -590,6 +591,11 @@ class TracingSection:
         " holds copies of another node's events. 0 turns the recording off.",
         within=(0, 4 * GIB),
         at_limit="The oldest events are dropped.",
+    )
+    otlp_url: str = URL(
+        "",
+        "OpenTelemetry collector that gets the node's spans by OTLP over HTTP, for example"
+        " `http://127.0.0.1:4318`. Only messages with a sampled `traceparent` get spans.",
     )
 
 

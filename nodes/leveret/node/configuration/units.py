@@ -79,6 +79,13 @@ def _text(raw: object) -> str:
     return raw.strip()
 
 
+def _url(raw: object) -> str:
+    url = _text(raw).strip()
+    if url and not re.fullmatch(r"(?i)https?://([\w.-]+|\[[\da-f:]+\])(:\d{1,5})?(/[!-~]*)?", url):
+        raise ValueError('expected a URL, such as "http://127.0.0.1:4318"')
+    return url
+
+
 def _name(raw: object) -> str:
     name = raw.strip() if isinstance(raw, str) else ""
     if not _NAME.fullmatch(name):
@@ -291,6 +298,7 @@ def _show_list(values: tuple[object, ...]) -> str:
 
 
 TEXT = Kind("text", _text, str)
+URL = Kind("URL", _url, str)
 NAME = Kind("name", _name, str)
 INTEGER = Kind("number", _integer, str)
 PROCESSES = Kind("number or auto", _processes, lambda number: str(number or "auto"))

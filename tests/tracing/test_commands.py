@@ -1,0 +1,50 @@
+"""The commands of `leveret ctl` that say where a message went, against a real node."""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import pika
+from click.testing import CliRunner
+
+from leveret.cli.main import cli
+from tests.support.nodes import node
+
+
+def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
+    def ctl(line: str, code: int = 0) -> str:
+        result = CliRunner().invoke(
+            cli, ["ctl", *shlex.split(line), "--data-dir", str(broker.data)]
+        )
+        assert result.exit_code == code, result.output
+        return result.output
+
+    broker = node(tmp_path, data=tmp_path / "data")
+    broker.start()
+    try:
+        ctl("""set_operator_policy trace-orders '^orders$' '{"trace": 100}'""")
+        with pika.BlockingConnection(pika.URLParameters(broker.urls[0])) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            for queue in ("orders", "parked"):
+                channel.queue_declare(queue, durable=True)
+            channel.queue_bind("orders", "amq.topic", "order.*")
+            for number in range(3):
+                properties = pika.BasicProperties(message_id=f"m{number}")
+                channel.basic_publish("amq.topic", "order.paid", b'{"n": %d}' % number, properties)
+
+        assert "has 2 words, and the key has 3" in ctl("explain_route amq.topic order.eu.paid")
+        assert "--headers must be a JSON object" in ctl("explain_route amq.topic --headers x", 2)
+        assert "3 messages wait, and the queue has no consumer." in ctl("diagnose_queue orders")
+        found = json.loads(ctl("search_messages --field n=1 --json"))
+        assert [(one["queue"], one["sequence"]) for one in found["messages"]] == [("orders", 2)]
+        assert "give only one of" in ctl("search_messages --text n --delete", 2)
+        moved = ctl("search_messages orders --field n=1 --move-to parked")
+        assert moved.endswith("1 of 3 messages match; 1 were moved\n")
+        published, *_, summary = ctl("trace m1").splitlines()
+        assert 'through the binding "order.*" of the topic exchange "amq.topic"' in published
+        assert summary == 'Moved from "orders" to "parked" by an operator.'
+        assert ctl("trace m7").startswith('Nothing is recorded about "m7".')
+    finally:
+        broker.kill()
