@@ -246,6 +246,8 @@ class QueueActor(Actor[QueueMessage]):
     def flush(self) -> None:
         """Submit what the batch brought, and hand out what is ready."""
         if self._desk.incoming:
+            if len(self._desk.incoming[0].records) > 1 and isinstance(self._lead, Lead):
+                self._lead.move_mark_with_publishes()
             self._intake.submit_published()
         if self._desk.settling:
             self._intake.submit_settled(self._lead if isinstance(self._lead, Lead) else None)

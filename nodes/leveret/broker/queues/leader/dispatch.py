@@ -612,9 +612,9 @@ class Dispatcher:
             if consumer is last:
                 break
 
-    def wants_mark(self) -> bool:
+    def wants_mark(self, *, soon: bool = False) -> bool:
         """Say whether the mark (see `QueueState.mark`) should move on before it is reached."""
-        near = self._state.mark - MARK_AHEAD
+        near = self._state.mark - ((MARK_AHEAD + MARK_STEP) // 2 if soon else MARK_AHEAD)
         return self.cursor > near or self._reach > near
 
     def next_mark(self) -> int:

@@ -382,6 +382,11 @@ class Lead:
         if self.dispatcher.active and not self._is_busy:
             self._dispatch()
 
+    def move_mark_with_publishes(self) -> None:
+        """Move the mark a bit sooner if it can share their log entry, which saves a sync."""
+        if self.is_current and self.dispatcher.active and self.dispatcher.wants_mark(soon=True):
+            self._move_mark()
+
     def _move_mark(self) -> None:
         if not self._marking:
             self._marking = True
