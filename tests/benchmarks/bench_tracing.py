@@ -26,7 +26,7 @@ from leveret.client import Channel, Properties, connect
 from leveret.node.operations.tracing.search import Found
 from leveret.node.operations.tracing.timeline import Timeline
 from tests.benchmarks.bench_mqtt import cpu_s
-from tests.support.nodes import LeveretProcess, members, node
+from tests.support.nodes import LeveretProcess, members
 
 CASES = {"off": 0, "1 %": 1, "100 %": 100, "same, off": 0, "tasks": 0}
 SEARCHES = (
@@ -136,11 +136,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        cluster = (
-            members(folder, count=options.nodes)
-            if options.nodes > 1
-            else [node(folder, data=folder / "data")]
-        )
+        cluster = members(folder, count=options.nodes)
         try:
             for one in cluster:
                 one.launch()

@@ -15,12 +15,12 @@ from tests.support.nodes import node
 def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
     def ctl(line: str, code: int = 0) -> str:
         result = CliRunner().invoke(
-            cli, ["ctl", *shlex.split(line), "--data-dir", str(broker.data)]
+            cli, ["ctl", *shlex.split(line), "--data-dir", str(tmp_path / "data")]
         )
         assert result.exit_code == code, result.output
         return result.output
 
-    broker = node(tmp_path, data=tmp_path / "data")
+    broker = node(tmp_path)
     broker.start()
     try:
         ctl("""set_operator_policy trace-orders '^orders$' '{"trace": 100}'""")

@@ -26,6 +26,7 @@ FINDS = [
     ({"text": "tenant"}, [1, 2, 3, 4]),
     ({"header": "tenant = 2"}, [3]),
     ({"header": "ten"}, []),
+    ({"header": "tenant=north"}, []),
     ({"field": "customer.id"}, [1, 2]),
     ({"field": 'customer.id="17"'}, [1]),
     ({"field": "$.customer.id=18"}, [2]),

@@ -55,11 +55,13 @@ class Matcher:
         self._has_sizes = criteria.bytes_min > 0 or criteria.bytes_max is not None
         self._has_times = criteria.before_ms is not None or criteria.since_ms is not None
         # A message is decoded only if it contains these bytes, which is far quicker to test.
-        self._in_header = self._header.encode(errors="replace")
+        self._in_header = [self._header.encode(errors="replace")]
+        if _is_word(self._header_value or ""):
+            self._in_header.append((self._header_value or "").encode())
         plain = [name for name in self._path if name.isascii() and name.isidentifier()]
         self._in_body = [name.encode() for name in plain]
         value = self._field_value or ""
-        if value.isascii() and value.isidentifier() and value.lower() not in _WORDS:
+        if _is_word(value) or (value.isascii() and value.isdecimal() and value[0] != "0"):
             self._in_body.append(value.encode())
         self.work = 0
 
@@ -96,7 +98,7 @@ class Matcher:
         return (before_ms is None or arrived_ms <= before_ms) and arrived_ms >= (since_ms or 0)
 
     def _has_header(self, header: bytes) -> bool:
-        if self._in_header not in header:
+        if not all(map(header.__contains__, self._in_header)):
             return False
         self.work += DECODING_WORK + (len(header) >> 6)
         try:
@@ -119,6 +121,11 @@ class Matcher:
 
 
 _WORDS: Final = {"true": True, "false": False, "null": None, "none": None}
+
+
+def _is_word(value: str) -> bool:
+    """Whether a value can only be a text, and is written the same way in every encoding."""
+    return value.isascii() and value.isidentifier() and value.lower() not in _WORDS
 
 
 def _split(criterion: str) -> tuple[str, str | None]:
