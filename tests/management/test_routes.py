@@ -209,6 +209,17 @@ members         200 GET    /api/tasks/{vhost}
 members         200 POST   /api/tasks/{vhost}
 members         400 POST   /api/tasks/{vhost}/events
 members         404 POST   /api/tasks/{vhost}/{id}/revoke
+
+viewers         200 GET    /api/workflows/{vhost}
+viewers         200 GET    /api/workflow-runs/{vhost}
+members         404 GET    /api/workflow-runs/{vhost}/{workflow}/{run}
+members         200 GET    /api/workflow-runs/{vhost}/{workflow}/{run}/history
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/signal
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/update
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/query
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/cancel
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/retry
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/resume
 """
 
 ROWS = {
@@ -221,6 +232,8 @@ NAMES = {
         ("name", "queue", "exchange", "user", "source", "destination", "key", "id"), "x"
     ),
     "vhost": "shop",
+    "workflow": "x",
+    "run": "x",
     "kind": "q",
     "component": "processor",
     "limit": "max-connections",
@@ -281,6 +294,10 @@ BODIES: dict[str, Any] = {
     "POST /api/definitions/{vhost}": {"queues": []},
     "POST /api/all-configuration": {"queues": []},
     "POST /api/tasks/{vhost}": {"task": "t", "queue": "x"},
+    **{
+        f"POST /api/workflow-runs/{{vhost}}/{{workflow}}/{{run}}/{verb}": {"name": "x"}
+        for verb in ("signal", "update", "query")
+    },
 }
 QUERIES = {
     "GET /api/policy-matches/{vhost}": {"pattern": "^x", "definition": '{"max-length": 5}'},

@@ -100,6 +100,7 @@ class Managed(NamedTuple):
     nodes: dict[int, Api]
     """By number, for guest, who is an administrator."""
     controls: dict[int, Controls]
+    parts: dict[int, Any]
 
     @property
     def api(self) -> Api:
@@ -111,15 +112,17 @@ async def managed(nodes: int = 1, **settings: object) -> AsyncIterator[Managed]:
     """Run a cluster in memory whose HTTP API can be called."""
     apis: dict[int, Api] = {}
     tables: dict[int, Controls] = {}
+    inside: dict[int, Any] = {}
 
     async def door(parts: Any, controls: Any, *, task_status: Any) -> None:
         async with trio.open_nursery() as nursery:
             apis[parts.identity.node] = Api(make_app(parts, controls, nursery))
             tables[parts.identity.node] = controls
+            inside[parts.identity.node] = parts
             task_status.started(())
             await trio.sleep_forever()
 
     found = cluster(nodes, settings=settings)
     found._management = door
     async with found:
-        yield Managed(found, apis, tables)
+        yield Managed(found, apis, tables, inside)

@@ -152,6 +152,11 @@ class Ref(Generic[M_contra]):
         """Messages that wait now."""
         return len(self._queue)
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether it takes no more messages."""
+        return self._is_closed
+
     def tell(self, message: M_contra) -> None:
         """Queue `message` and return. Never waits, so a cycle of actors cannot deadlock.
 

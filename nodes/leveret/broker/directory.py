@@ -6,12 +6,13 @@ It also is what queues' actors ask of their node.
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from leveret.actors import ActorStopped, Ref, tell
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
+from leveret.histories.records import is_history
 from leveret.storage import CorruptJournal
 from leveret.transport import NodeId, Peers
 
@@ -29,6 +30,7 @@ from .queues.messages import Applied, Deleted, Detach, FeaturesChanged, QueueFai
 from .queues.parking import Parking
 from .queues.put_aside import PutAside
 from .queues.queue import QueueActor
+from .queues.retiring import Retiring
 from .queues.seams import Desk, Destination
 from .replies import ReplyDesk
 from .routing.explaining import explain, reasons
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from .queues.queue import QueueMessage
     from .queues.replicated.machine import Effect
     from .queues.replicated.state import QueueState
+    from .queues.retiring import Watched
     from .queues.seams import Selector
     from .routing.router import Routers
     from .tracing.spans import Spans
@@ -236,7 +239,22 @@ class Directory:
                 f"queue {queue.name!r} in {queue.vhost!r}",
                 heir=put_aside,
             )
+            if queue.shard and is_history(queue.name):
+                tell(self._retiring, (uid, ref, desk))
         return ref
+
+    @cached_property
+    def _retiring(self) -> Ref[Watched | None]:
+        def make(_: Exception | None = None) -> Retiring:
+            return Retiring(self._timers, self._retire)
+
+        return self._spawn(make, "retiring of idle queues", heir=make)
+
+    def _retire(self, uid: int, ref: Ref[QueueMessage]) -> None:
+        """End the actor of an idle queue, unless it was replaced or is quarantined."""
+        if self.awake.get(uid) is ref and uid not in self._failures:
+            del self.awake[uid], self._desks[uid], self._definitions[uid]
+            ref.close()
 
     def _try_again(self, uid: int) -> None:
         """Make a queue's actor anew that was put aside."""

@@ -32,6 +32,10 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "purge": ("leveret.cli.tasks.control:purge", "Delete all waiting tasks."),
         "list": ("leveret.cli.tasks.shell:list_command", "List the bindings of an app's queues."),
         "shell": ("leveret.cli.tasks.shell:shell", "Open a Python shell with an app's tasks."),
+        "check-workflows": (
+            "leveret.cli.tasks.workflows:check_workflows",
+            "Check that new code can continue all open runs.",
+        ),
         "migrate": ("leveret.cli.tasks.upgrade:migrate", "Copy or move tasks to another broker."),
         "upgrade": ("leveret.cli.tasks.upgrade:upgrade", "Rename settings of Celery 3."),
         "report": ("leveret.cli.tasks.control:report", "Print versions and settings."),

@@ -24,6 +24,7 @@ from leveret.node.operations.cluster.overview import NodeDescribed, describe_her
 from leveret.node.operations.queues.counts import QueueFill, count_queues_here
 from leveret.node.operations.replies import GroupHere, Totals
 from leveret.node.operations.rights import check_tag
+from leveret.node.operations.workflows.runs import listed_counts
 
 from .stats import DELIVERIES, less
 
@@ -301,6 +302,7 @@ def _family(kind: type[F], name: str, about: str, rows: Samples, labels: Iterabl
 
 def _of_node(call: Call, node: NodeDescribed) -> Iterator[Metric]:
     yield from _about(call)
+    yield _of_workflows(call)
     totals, counters, protocol = node.status.totals, call.parts.counters, PROTOCOL.values()
     for name, (value, about) in _gauges(node).items():
         yield _family(GaugeMetricFamily, name, about, [((), value)])
@@ -347,6 +349,18 @@ def _of_node(call: Call, node: NodeDescribed) -> Iterator[Metric]:
         rows = [(where, getattr(processor.tally, name)) for where, processor in running]
         place = f"leveret_processor_messages_{name}"
         yield _family(CounterMetricFamily, place, about, rows, ["vhost", "processor"])
+
+
+def _of_workflows(call: Call) -> Metric:
+    model = call.parts.catalog.model
+    rows = [
+        ((vhost.name, workflow, state), count)
+        for vhost in model.vhosts()
+        for workflow, state, count in listed_counts(model, vhost.name)
+    ]
+    about = "Runs in the whole cluster that are paused, or have ended and not yet expired"
+    labels = ["vhost", "workflow", "state"]
+    return _family(GaugeMetricFamily, "leveret_workflow_runs", about, rows, labels)
 
 
 async def _of_queues(call: Call, prefix: str, families: Sequence[str]) -> list[Metric]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 from typing import Final, TypeVar
@@ -12,9 +12,11 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.tasks import App, clock
+from leveret.tasks.endpoint.awaiting import on_asyncio
 from leveret.tasks.endpoint.beside import nursery_beside
 from leveret.tasks.worker import Worker
-from leveret.tasks.workflows.activation import Activation
+
+from .workflows import Kill, killing, skip_to_timers
 
 HELD_S: Final = 0.2
 """How long a virtual clock waits for a function in a thread, which may wait for the clock."""
@@ -30,9 +32,18 @@ async def _in_thread(function: Callable[..., T], *args: object, **options: objec
     return value
 
 
+async def _on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
+    """Run a coroutine on asyncio, whose thread a virtual clock doesn't know either."""
+    async with nursery_beside() as nursery:
+        nursery.start_soon(wait_all_tasks_blocked, HELD_S)
+        value = await on_asyncio(function)
+        nursery.cancel_scope.cancel()
+    return value
+
+
 @asynccontextmanager
 async def worker(
-    app: App, url: str, *, replays: bool = False, **options: object
+    app: App, url: str, *, kill: Kill | None = None, skip_time: bool = False, **options: object
 ) -> AsyncGenerator[Worker]:
     """A worker that runs the tasks of `app`, for a block; options as for `Worker`.
 
@@ -40,7 +51,8 @@ async def worker(
     by trio's clock, so that under a virtual one an hour takes no time. Tasks are called by
     `await task.send(…)`, or from the functions of other tasks.
 
-    replays: forget each run of a workflow after every step, as if the worker had died there.
+    kill: each run of a workflow loses its worker at every step, and is replayed from its history.
+    skip_time: if all runs are waiting, the virtual clock jumps to the next timer of a workflow.
     """
     # Of the loop's clock itself, which the threads of tasks may ask, too.
     passes = trio.lowlevel.current_clock()
@@ -54,10 +66,15 @@ async def worker(
     with (
         patch("leveret.tasks.clock.now", now),
         patch("leveret.tasks.worker.lanes.in_thread", _in_thread),
-        patch.object(Activation, "forgets", replays),
+        patch("leveret.tasks.workflows.flow.on_asyncio", _on_asyncio),
         patch("leveret.tasks.worker.lanes.REST_S", 0),  # a virtual clock would not wait for them
+        killing(kill),
     ):
         async with nursery_beside() as nursery:
+            skipping = trio.CancelScope()
+            if skip_time:
+                await nursery.start(skip_to_timers, made, skipping)
             await nursery.start(made.run)
             yield made
+            skipping.cancel()
             made.stop()

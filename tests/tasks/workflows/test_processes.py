@@ -65,12 +65,11 @@ def test_a_run_goes_on_in_another_process_with_the_same_keys(
             while len(notes.read_text().splitlines()) < 2:
                 time.sleep(0.01)
             os.killpg(first.pid, signal.SIGKILL)
-        assert "STARTED" == run.status
         run.signal("more", 10)
         with worker():
             assert 16 == run.result(60)
             assert 16 == shop.order.start("order-7").result(60)
-            assert "SUCCESS" == run.status
+            assert "SUCCESS" == run.status()
     finally:
         shop.app.close()
         del sys.modules["shop"]

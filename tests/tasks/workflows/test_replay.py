@@ -1,21 +1,65 @@
-"""The code of a run, moved on by records alone."""
+"""The code of a run, moved on only by records."""
 
 import pytest
 import trio
-from outcome import Error, Value
 
-from leveret.tasks.workflows import Cancelled, Flow, Mismatch
+from leveret.histories import records
+from leveret.histories.history import History
+from leveret.histories.records import Record
+from leveret.tasks import App, states
+from leveret.tasks.workflows import Cancelled, Mismatch, messages
+from leveret.tasks.workflows.flow import Definition
 from leveret.tasks.workflows.replay import Replay
+from leveret.tasks.workflows.writer import meta_of
+
+CONF = App("farm", set_as_current=False).conf
 
 
 async def step():
-    """Is never run here: the test says what comes of it."""
+    """Never runs here: the test says what its outcome is."""
 
 
-def begun(function):
-    replay = Replay()
-    replay.begin(function(Flow(replay, "id", "uid")))
-    return replay
+class Run:
+    """A replay whose records the test writes."""
+
+    def __init__(self, function, stored=()):
+        self.stored = list(stored) or [
+            messages.with_value(Record(records.START, "id"), [[], {}], "json")
+        ]
+        self.history = History(self.stored)
+        self.replay = Replay(self.history, CONF)
+        self.open = self.replay.scheduler.open
+        Definition(function, "main").begin(self.replay, "id")
+        self._catch_up()
+
+    @property
+    def outcome(self):
+        return self.replay.scheduler.outcome
+
+    def add(self, record):
+        self.stored.append(record)
+        self.history.add(record)
+        self._catch_up()
+
+    def settle(self, place, value=None, name="step", epoch=None):
+        meta, after = meta_of(value), self.open[place].after if place in self.open else 0
+        kind = records.DONE if meta.status == states.SUCCESS else records.FAILED
+        record = Record(kind, place=place, name=name, after=after)
+        record.epoch = epoch or self.history.epoch
+        self.add(messages.with_value(record, meta.to_wire(), "json"))
+
+    def signal(self, name, payload=None):
+        self.add(messages.with_value(Record(records.SIGNAL, name=name), payload, "json"))
+
+    def cancel(self, name=""):
+        self.add(Record(records.CANCEL, name=name))
+
+    def _catch_up(self):
+        self.replay.catch_up(len(self.stored))
+        while self.replay.new_versions:
+            version = self.replay.new_versions.pop(0)
+            version.epoch = self.history.epoch
+            self.add(version)
 
 
 def test_steps_are_named_by_their_positions():
@@ -31,11 +75,11 @@ def test_steps_are_named_by_their_positions():
             await flow.call(step)
         await flow.call(step)
 
-    replay = begun(main)
+    run = Run(main)
     seen = []
-    while replay.open:
-        seen.append(sorted(replay.open))
-        replay.settle(seen[-1][0], "step", Value(None))
+    while run.open:
+        seen.append(sorted(run.open))
+        run.settle(seen[-1][0])
 
     assert [["1"], ["2.1.1", "2.2.1", "3"], ["2.1.2", "2.2.1", "3"], ["2.2.1", "3"], ["3"]] == (
         seen[:-1]
@@ -43,32 +87,32 @@ def test_steps_are_named_by_their_positions():
     assert ["4"] == seen[-1]
 
 
-def test_what_comes_of_a_step_first_counts():
+def test_the_first_outcome_of_a_step_counts():
     async def main(flow):
         return [await flow.call(step), await flow.call(step)]
 
-    replay = begun(main)
-    replay.settle("1", "step", Value("first"))
-    replay.settle("1", "step", Value("late"))
-    replay.settle("2", "step", Value("second"))
+    run = Run(main)
+    run.settle("1", "first")
+    run.settle("1", "late")
+    run.settle("2", "second")
 
-    assert ["first", "second"] == replay.outcome.unwrap()
+    assert ["first", "second"] == run.outcome.unwrap()
 
 
-def test_a_step_that_the_code_does_not_have_is_told_with_its_line():
+def test_a_step_that_the_code_does_not_have_is_reported_with_its_line():
     async def main(flow):
         await flow.call(step)
 
     with pytest.raises(Mismatch, match=r"'charge' as step 1, .* 'step' as step 1 \(.*\.py:\d+\)"):
-        begun(main).settle("1", "charge", Value(None))
+        Run(main).settle("1", name="charge")
 
 
-def test_a_step_behind_the_end_of_the_code_is_told():
+def test_a_step_after_the_end_of_the_code_is_reported():
     async def main(flow):
         pass
 
     with pytest.raises(Mismatch, match="the code ends before it"):
-        begun(main).settle("1", "charge", Value(None))
+        Run(main).settle("1", name="charge")
 
 
 def test_a_branch_that_fails_cancels_the_others_and_the_block():
@@ -92,13 +136,13 @@ def test_a_branch_that_fails_cancels_the_others_and_the_block():
             heard.append("main")
         await flow.sleep(1)
 
-    replay = begun(main)
-    replay.settle("1.2.1", "step", Error(LookupError()))
-    assert ["1.1.2"] == list(replay.open)
-    replay.settle("1.1.2", "step", Value(None))
+    run = Run(main)
+    run.settle("1.2.1", LookupError())
+    assert ["1.1.2"] == list(run.open)
+    run.settle("1.1.2")
 
     assert ["branch", "main"] == heard
-    assert ["3"] == list(replay.open)
+    assert ["3"] == list(run.open)
 
 
 def test_cancelling_reaches_all_branches_and_then_what_waits_for_them():
@@ -120,14 +164,14 @@ def test_cancelling_reaches_all_branches_and_then_what_waits_for_them():
             await flow.call(step)
             raise
 
-    replay = begun(main)
-    replay.cancel()
-    replay.cancel()  # what it does about that is not cancelled
+    run = Run(main)
+    run.cancel()
+    run.cancel()  # what it does about that is not cancelled
 
     assert ["first", "second", "Cancelled"] == heard
-    replay.settle("2", "step", Value(None))
+    run.settle("2")
     with pytest.raises(Cancelled):
-        replay.outcome.unwrap()
+        run.outcome.unwrap()
 
 
 def test_a_branch_that_is_cancelled_before_it_waits_hears_of_it():
@@ -140,23 +184,23 @@ def test_a_branch_that_is_cancelled_before_it_waits_hears_of_it():
             nursery.start_soon(flow.sleep, 1)
 
     with pytest.raises(ExceptionGroup) as caught:
-        begun(main).outcome.unwrap()
+        Run(main).outcome.unwrap()
 
     assert caught.group_contains(LookupError)
 
 
-def test_signals_are_kept_for_who_waits_later():
+def test_signals_are_kept_until_the_code_waits_for_them():
     async def main(flow):
         await flow.call(step)
         return [await flow.wait_for("word") for _ in range(3)]
 
-    replay = begun(main)
+    run = Run(main)
     for word in ("a", "b"):
-        replay.signal("word", word)
-    replay.settle("1", "step", Value(None))
-    replay.signal("word", "c")
+        run.signal("word", word)
+    run.settle("1")
+    run.signal("word", "c")
 
-    assert ["a", "b", "c"] == replay.outcome.unwrap()
+    assert ["a", "b", "c"] == run.outcome.unwrap()
 
 
 async def test_a_workflow_that_waits_for_something_else_is_told_what_to_use():
@@ -164,14 +208,14 @@ async def test_a_workflow_that_waits_for_something_else_is_told_what_to_use():
         await trio.sleep(1)
 
     with pytest.raises(RuntimeError, match=r"use flow\.sleep instead"):
-        begun(main).outcome.unwrap()
+        Run(main).outcome.unwrap()
 
 
 def test_two_replays_draw_the_same_ids_and_numbers():
     async def main(flow):
         return [flow.uuid(), flow.random(), flow.key]
 
-    assert begun(main).outcome == begun(main).outcome
+    assert Run(main).outcome == Run(main).outcome
 
 
 def test_closing_a_run_does_not_undo_what_it_has_done():
@@ -185,6 +229,140 @@ def test_closing_a_run_does_not_undo_what_it_has_done():
         finally:
             await flow.call(step)
 
-    begun(main).close()
+    Run(main).replay.scheduler.close()
 
     assert [] == undone
+
+
+def paying(undone):
+    async def main(flow):
+        payment = await flow.call(step)
+        try:
+            await flow.call(step)
+            await flow.sleep(1)
+        except Exception as error:
+            await flow.call(step)
+            undone.append((payment, type(error)))
+            raise
+
+    return main
+
+
+@pytest.mark.parametrize("second", [None, LookupError()])
+def test_a_cancel_waits_for_a_call_and_does_not_interrupt_the_clean_up(second):
+    undone = []
+    run = Run(paying(undone))
+    run.settle("1", "paid")
+    run.cancel()
+    assert ["2"] == list(run.open)
+    run.settle("2", second)
+    run.settle(next(iter(run.open)))
+
+    assert [("paid", Cancelled)] == undone
+
+
+def test_a_payment_that_is_under_way_at_a_cancel_is_refunded():
+    undone = []
+    run = Run(paying(undone))
+    run.cancel()
+    run.settle("1", "paid")
+    assert ["3"] == list(run.open)
+    run.settle("3")
+
+    assert [("paid", Cancelled)] == undone
+
+
+def test_a_forced_cancel_abandons_a_call_that_never_ends():
+    run = Run(paying([]))
+    run.cancel(records.FORCED)
+
+    with pytest.raises(Cancelled):
+        run.outcome.unwrap()
+
+
+async def old(flow):
+    await flow.wait_for("go")
+    await flow.call(step)
+    await flow.call(step)
+
+
+async def new(flow):
+    await flow.wait_for("go")
+    if flow.version("nap"):
+        await flow.sleep(1)
+    await flow.call(step)
+    await flow.call(step)
+
+
+def test_a_run_that_has_passed_a_change_keeps_the_old_code():
+    run = Run(old)
+    run.signal("go")
+    run.settle("2")
+
+    assert "step" == Run(new, run.stored).open["3"].name
+
+
+def test_a_run_that_has_not_reached_a_change_uses_the_new_code_in_every_replay():
+    run = Run(old)
+    run.signal("go")
+    run = Run(new, run.stored)
+    run.settle("2", name="sleep")
+    run.settle("3")
+
+    assert ["4"] == list(Run(new, run.stored).open)
+
+
+def test_old_code_does_not_continue_a_run_that_has_chosen_the_new_code():
+    run = Run(new)
+    run.signal("go")
+
+    with pytest.raises(Mismatch, match=r"doesn't call flow.version\('nap'\)"):
+        Run(old, run.stored)
+
+
+def test_the_call_of_a_retired_version_can_be_removed():
+    async def retired(flow):
+        flow.version("nap", retired=True)
+        await old(flow)
+
+    assert ["1"] == list(Run(old, Run(retired).stored).open)
+
+
+def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
+    async def main(flow):
+        await flow.call(step)
+        try:
+            async with flow.open_nursery() as nursery:
+                nursery.start_soon(flow.call, step)
+                nursery.start_soon(flow.call, step)
+        except* LookupError:
+            await flow.call(step)
+            raise
+
+    run, places = Run(main), ["1", "2.1.1", "2.2.1", "3"]
+    for place, value in zip(places, [None, LookupError(), None, None], strict=True):
+        run.settle(place, value)
+    keys = [run.history.key(place) for place in places]
+    retry = Record(records.RETRY, place="2.1.1", epoch="0.0")
+    run = Run(main, [*run.stored, retry, retry])
+
+    assert ["2.1.1"] == list(run.open)
+    same = [run.history.key(place) == key for place, key in zip(places, keys, strict=True)]
+    assert [True, False, True, False] == same
+    run.settle("2.1.1", LookupError(), epoch="0.0")  # from a worker that was taken for dead
+    run.settle("2.1.1")
+    assert run.outcome.unwrap() is None
+
+
+@pytest.mark.parametrize("wrong", ["function", "closed", "restart"])
+def test_a_nursery_that_is_misused_says_what_to_do(wrong):
+    async def main(flow):
+        async with flow.open_nursery() as nursery:
+            if wrong == "function":
+                nursery.start_soon(print)
+            if wrong == "restart":
+                nursery.start_soon(flow.restart)
+        nursery.start_soon(flow.sleep, 1)
+
+    expected = {"function": "start_soon(flow.call", "closed": "is closed", "restart": "leave it"}
+    assert expected[wrong] in repr(Run(main).outcome.error)

@@ -1,13 +1,11 @@
 """Runs of workflows on a broker in memory, with a clock that jumps."""
 
-from collections import Counter
-from datetime import timedelta
+from itertools import chain, repeat
 
 import pytest
 import trio
 
-from leveret.client import NotFound, connect
-from leveret.tasks import clock
+from leveret.client.errors import channel_error
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import Activation
 from leveret.testing.tasks import worker
@@ -21,19 +19,6 @@ async def jump(passes, seconds):
     await trio.sleep(1)
     passes.jump(seconds)
     await trio.sleep(60)
-
-
-@pytest.fixture
-def _virtual_time(monkeypatch, autojump_clock):
-    zero = clock.now()
-    now = autojump_clock.current_time
-    monkeypatch.setattr(clock, "now", lambda: zero + timedelta(seconds=now()))
-
-
-@pytest.fixture
-def done():
-    """The steps that were done, in their order."""
-    return []
 
 
 class NotApproved(Exception):
@@ -89,7 +74,8 @@ async def test_an_order_that_is_approved_is_shipped(
         assert ["charge", "notify", "reserve"] == sorted(done)
         await run.signal_async("approved")
         assert "shipped" == await run
-        await trio.sleep(1)
+        assert "shipped" == await order.run(run.id)
+        await jump(autojump_clock, DAY)
         with pytest.raises(UnknownRun):
             await run.signal_async("approved")
 
@@ -99,9 +85,8 @@ async def test_an_order_that_is_approved_is_shipped(
 async def test_an_order_that_nobody_approves_is_refunded(
     app, order, done, leveret_worker, autojump_clock
 ):
-    async with leveret_worker(app):
+    async with leveret_worker(app, skip_time=True):
         run = await order.send(7)
-        await jump(autojump_clock, 3 * DAY)
         with pytest.raises(NotApproved):
             await run
 
@@ -149,18 +134,17 @@ async def test_a_second_start_with_the_same_id_gives_the_first_run(
     async def once(flow, value):
         await flow.call(note, value)
         await flow.sleep(60)
+        return value
 
     async with leveret_worker(app):
-        for value in ("first", "second"):
-            await once.start_async("hook-7", value)
+        runs = [await once.start_async("hook-7", value) for value in ("first", "second")]
         await trio.sleep(100)
-        await once.start_async("hook-7", "third")
-        await trio.sleep(10)
+        runs.append(await once.start_async("hook-7", "third"))
 
+        assert ["first"] * 3 == [await run for run in runs]
         assert ["first"] == done
         await jump(autojump_clock, DAY)
-        await once.start_async("hook-7", "next day")
-        await trio.sleep(10)
+        assert "next day" == await (await once.start_async("hook-7", "next day"))
 
     assert ["first", "next day"] == done
 
@@ -198,70 +182,31 @@ def shop(app):
     return shop
 
 
-async def test_a_run_that_is_replayed_after_each_step_does_each_once(
-    shop, app, leveret_worker, autojump_clock
+@pytest.mark.parametrize(("kill", "calls"), [(None, 6), ("after_step", 6), ("during_step", 10)])
+async def test_a_run_that_loses_its_worker_at_every_step_charges_once(
+    shop, app, leveret_worker, autojump_clock, kill, calls
 ):
-    async with leveret_worker(app, replays=True):
+    async with leveret_worker(app, kill=kill):
         await (await shop.send())
 
     assert [1, 2, 3, 4, 5, 6] == sorted(shop.payments.charged.values())
-    assert 6 == len(shop.payments.calls)
+    assert calls == len(shop.payments.calls)
 
 
 async def test_code_that_does_not_do_the_same_each_time_is_found_by_replays(
     app, leveret_worker, autojump_clock
 ):
-    steps = iter([str, int, str, int])
+    steps = chain([str], repeat(int))
 
     @app.workflow
     async def odd(flow):
         await flow.call(next(steps))
         await flow.wait_for("end")
 
-    async with leveret_worker(app, replays=True):
+    async with leveret_worker(app, kill="after_step"):
         run = await odd.send()
         await trio.sleep(5)
-        assert "PAUSED" == app.replies.meta(run.id).status
-
-
-@pytest.mark.usefixtures("_virtual_time")
-@pytest.mark.parametrize("dies", ["before it records", "when it has recorded"])
-async def test_a_worker_that_dies_at_every_step_charges_once(
-    app, shop, leveret_broker, autojump_clock, monkeypatch, dies
-):
-    written, lives = [], []
-    tell = Activation._record
-
-    async def record(self, step, state, *said):
-        about = step.place, state
-        if dies == "before it records" and about not in written:
-            written.append(about)
-            lives[-1].kill()
-            await trio.sleep_forever()
-        await tell(self, step, state, *said)
-        if dies != "before it records":
-            written.append(about)
-            lives[-1].kill()
-            await trio.sleep_forever()
-
-    monkeypatch.setattr(Activation, "_record", record)
-    app.conf.broker_url = leveret_broker.url
-
-    async def live():
-        while True:
-            lives.append(Life(app))
-            await lives[-1].run()
-            await trio.sleep(0.1)
-
-    async with app.open(), trio.open_nursery() as nursery:
-        nursery.start_soon(live)
-        with trio.fail_after(600):
-            await (await shop.send())
-        nursery.cancel_scope.cancel()
-
-    assert [1, 2, 3, 4, 5, 6] == sorted(shop.payments.charged.values())
-    assert len(lives) > 8
-    assert {1} == set(Counter(written).values())
+        assert "PAUSED" == await run.status_async()
 
 
 @pytest.mark.usefixtures("_virtual_time")
@@ -288,9 +233,10 @@ async def test_a_run_that_kills_its_workers_is_paused(app, done, leveret_broker,
         nursery.start_soon(live)
         run = await poison.send()
         await trio.sleep(60)
+        await jump(autojump_clock, DAY)
+        assert "PAUSED" == await run.status_async()
         nursery.cancel_scope.cancel()
 
-    assert "PAUSED" == app.replies.meta(run.id).status
     assert 10 == len(done)
 
 
@@ -367,8 +313,8 @@ async def test_a_worker_that_takes_a_run_over_reads_all_of_its_history_first(
     assert [0, 1, 2] == done
 
 
-async def test_a_run_that_its_code_no_longer_fits_is_paused_and_goes_on_with_code_that_does(
-    app, done, leveret_worker, autojump_clock
+async def test_a_run_that_its_code_no_longer_fits_is_paused_and_resumes_on_corrected_code(
+    app, done, leveret_worker, autojump_clock, caplog
 ):
     async def charge():
         done.append("charge")
@@ -390,34 +336,25 @@ async def test_a_run_that_its_code_no_longer_fits_is_paused_and_goes_on_with_cod
         steps[0] = refund
         await run.signal_async("go")
         await trio.sleep(1)
-        assert "PAUSED" == app.replies.meta(run.id).status
-        await run.signal_async("again")  # which does not list it once more
-        await trio.sleep(1)
-
+        assert "PAUSED" == await run.status_async()
+        await trio.sleep(200)
         steps[0] = charge
-        name = f"workflow.{changing.name}"
-        async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
-            listed = await channel.get(f"{name}.paused")
-            assert 0 == listed.remaining
-            why = listed.body.decode()
-            await channel.publish(listed.body, name, properties=listed.properties)
-            await listed.ack()
         assert "well" == await run
 
     assert ["charge"] == done
-    assert "charge' as step 1, but the code has" in why
-    assert "refund' as step 1" in why
+    (why,) = [line for line in caplog.messages if "is paused" in line]
+    assert "has 'charge' as step 1, but the code has 'refund' as step 1" in why
     assert f"{__file__}:" in why
 
 
-async def test_a_run_is_not_lost_if_a_node_does_not_know_its_history_yet(
+async def test_a_run_is_not_lost_while_its_history_has_no_leader(
     app, done, leveret_worker, autojump_clock, monkeypatch
 ):
     run_it, refusals = Activation.run, iter(range(3))
 
     async def run(self):
         if next(refusals, None) is not None:
-            raise NotFound("no queue", reply_code=404)
+            raise channel_error(404, "NOT_FOUND - queue 'q' in vhost '/' has no leader")
         return await run_it(self)
 
     monkeypatch.setattr(Activation, "run", run)

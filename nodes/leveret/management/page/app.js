@@ -22,6 +22,7 @@ import { Trace } from "./trace.js";
 import { User, Users } from "./users.js";
 import { visible } from "./values.js";
 import { VirtualHosts } from "./vhosts.js";
+import { Run, Workflows } from "./workflows.js";
 
 /** Each page by the first name in its address: `[title, the list, one of them]`. */
 const PAGES = {
@@ -32,6 +33,7 @@ const PAGES = {
   dead: ["Dead letters", DeadLetters],
   delayed: ["Delayed", Delayed],
   tasks: ["Tasks", Tasks],
+  workflows: ["Workflows", Workflows, Run],
   exchanges: ["Exchanges", Exchanges, Exchange],
   connections: ["Connections", Connections, Connection],
   channels: ["Channels", Channels],

@@ -13,7 +13,7 @@ import msgspec
 from starlette.responses import Response
 
 from leveret.node.operations.changes import New, Outcome
-from leveret.node.operations.operation import JsonObject, Operation, Variant
+from leveret.node.operations.operation import Json, JsonObject, Operation, Variant
 from leveret.node.operations.registry import OPERATIONS
 from leveret.node.operations.replies import Listed
 from leveret.node.operations.rights import Tag, check_tag
@@ -28,6 +28,8 @@ what is sent as JSON."""
 IN_BRACES: Final = re.compile(r"{(\w+)}")
 NAMES: Final = {"apply_to": "apply-to", "if_empty": "if-empty", "if_unused": "if-unused"}
 """What RabbitMQ calls arguments."""
+_AS_JSON: Final[dict[object, object]] = {JsonObject: dict[str, Any], Json: Any}
+"""Arguments that operations take as texts, with their types in a body."""
 
 
 class Route:
@@ -106,7 +108,7 @@ class _Built(Route):
         for tag in self._tags:
             check_tag(call.asker, cast("Tag", tag))
         for name, value in arguments.items():
-            if self._operation.parameters[name].annotation == JsonObject:
+            if self._operation.parameters[name].annotation in _AS_JSON and value is not None:
                 arguments[name] = msgspec.json.encode(value).decode()
         reply = await call.ask(self._operation, **arguments, **self._variant.fixed)
         if call.request.method == "DELETE":
@@ -123,7 +125,7 @@ class _Built(Route):
         places = " ".join(place for variant in variants for place in variant.http)
         known = {*IN_BRACES.findall(places), *(name for one in variants for name in one.fixed)}
         return {
-            name: one.replace(annotation=dict[str, Any]) if one.annotation == JsonObject else one
+            name: one.replace(annotation=_AS_JSON.get(one.annotation, one.annotation))
             for name, one in self._operation.parameters.items()
             if name in own or name not in known
         }

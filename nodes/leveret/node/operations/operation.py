@@ -66,6 +66,8 @@ Where = Annotated[str | None, _VHOST]
 
 JsonObject = Annotated[str, "by HTTP it is no text, but the object itself"]
 """A JSON object, as a text."""
+Json = Annotated[str | None, Word(), "by HTTP it is no text, but the value itself"]
+"""Any JSON value as a text, which may be left out."""
 
 
 Said = str | Callable[[Any, Mapping[str, Any]], str]

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from leveret.broker.clients.counters import Deliveries
+from leveret.histories.records import is_history
 
 from .long_lists import ROWS_AT_ONCE
 from .rates import PAST_EVERY_MS, PAST_MAX
@@ -78,7 +79,7 @@ class QueuePasts:
             if place % ROWS_AT_ONCE == ROWS_AT_ONCE - 1:
                 await trio.lowlevel.checkpoint()
             queue = directory.catalog.model.queue_by_uid(uid)
-            if queue is None:
+            if queue is None or (uid not in directory.awake and is_history(queue.name)):
                 self._pasts.pop(uid, None)
                 counters.pop(uid, None)
                 continue

@@ -393,18 +393,21 @@ class App(Producer):
         ) -> Workflow[P, T]: ...
         @overload
         def workflow(
-            self, /, *, name: str
+            self, /, *, name: str = "", keep: float | None = None
         ) -> Callable[[Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]]], Workflow[P, T]]: ...
 
-    def workflow(self, function: Any = None, /, *, name: str = "") -> Any:
+    def workflow(
+        self, function: Any = None, /, *, name: str = "", keep: float | None = None
+    ) -> Any:
         """Make an `async def` a workflow: `@app.workflow`; see `leveret.tasks.workflows`.
 
         name: by which workers know it; else its module and name.
+        keep: for how many seconds a run is kept after its end; else `result_expires`.
         """
         if function is None:
-            return partial(self.workflow, name=name)
+            return partial(self.workflow, name=name, keep=keep)
         name = name or self.gen_task_name(function.__name__, function.__module__)
-        self.workflows[name] = made = Workflow(self, function, name)
+        self.workflows[name] = made = Workflow(self, function, name, keep)
         return made
 
     def _added(self, function: Callable[..., Any], *, options: Mapping[str, Any]) -> Any:

@@ -6,16 +6,21 @@ three worlds can wait for.
 
 from __future__ import annotations
 
+import os
+import threading
+from functools import cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import sniffio
 import trio
+from outcome import acapture
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from asyncio import AbstractEventLoop
+    from collections.abc import Awaitable, Callable, Generator
     from concurrent.futures import Future
 
-    from outcome import Error
+    from outcome import Error, Outcome
 
 T = TypeVar("T")
 SLICES: Final = 100
@@ -84,6 +89,32 @@ async def in_thread(function: Callable[[], T]) -> T:
 
         return await asyncio.to_thread(function)
     return await trio.to_thread.run_sync(function)
+
+
+async def on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
+    """Await a coroutine for asyncio from trio. One loop in a thread runs all such coroutines."""
+    import asyncio  # noqa: PLC0415 - for programs that use it
+
+    async def run() -> Outcome[T]:
+        return await acapture(function)  # SystemExit would end the loop
+
+    future = asyncio.run_coroutine_threadsafe(run(), _asyncio_loop(os.getpid()))
+    try:
+        return (await until(future)).unwrap()
+    except asyncio.CancelledError as error:
+        raise RuntimeError("asyncio has cancelled the coroutine") from error
+    finally:
+        future.cancel()
+
+
+@cache
+def _asyncio_loop(_pid: int) -> AbstractEventLoop:
+    """Return the loop of a process. A forked child has lost the thread of its parent's loop."""
+    import asyncio  # noqa: PLC0415 - for programs that use it
+
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="leveret asyncio", daemon=True).start()
+    return loop
 
 
 async def in_turns(slices: Generator[None, None, T]) -> T:

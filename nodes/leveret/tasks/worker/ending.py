@@ -19,6 +19,7 @@ from leveret.client import (
     PublishRefused,
 )
 from leveret.client.tracing import extracted
+from leveret.histories.records import is_history
 from leveret.tasks import clock, message, states
 from leveret.tasks.calls.planning import ACCUMULATE, SEVERAL, freeze, plan
 from leveret.tasks.calls.publishing import about_to_leave, noted, tell_monitors
@@ -31,7 +32,7 @@ from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.ids import new_id
 from leveret.tasks.running import REPLACED, Ended, told
 from leveret.tasks.signature import Signature, signature
-from leveret.tasks.workflows.records import PREFIX as WORKFLOW
+from leveret.tasks.workflows.messages import routed
 
 from . import chords, lanes
 from .finished import number_of
@@ -442,7 +443,7 @@ class Endings:
             meta.status, meta.result = states.FAILURE, told(error)
             meta.extended = {}
             outgoing = write()
-        batch.messages.append(outgoing)
+        batch.messages += routed(outgoing, request.id, meta.status)
 
     def _is_ignored(self, request: Request, task: Task[..., Any, Any] | None, state: str) -> bool:
         conf = self._app.conf
@@ -457,7 +458,7 @@ class Endings:
 def _is_reply(outgoing: Outgoing) -> bool:
     """Whether a message is a result for a queue of who called, and not for a workflow's history."""
     to = outgoing.routing_key
-    is_kept = to == STREAM or to.startswith(WORKFLOW)
+    is_kept = to == STREAM or is_history(to)
     return not is_kept and "task" not in (outgoing.properties.headers or {})
 
 

@@ -28,7 +28,7 @@ from leveret.tasks.endpoint.native import TrioLink, declare, is_over, patient
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.rates import per_second
 from leveret.tasks.routing import Queue
-from leveret.tasks.workflows.runs import Runs
+from leveret.tasks.workflows.runs import serve
 
 from . import control, lanes, permits
 from .answers import Answers
@@ -195,8 +195,8 @@ class Worker(Controlled):
                     signals.worker_process_init.send(None)
                 for task in self._lost.acknowledged:
                     running.start_soon(execution.lose, task, self._lost.how)
-                workflows = Runs(link, in_thread=lanes.in_thread, stop=self._stop)
-                running.start_soon(workflows.serve, self.app.workflows.values())
+                runs = partial(serve, link=link, in_thread=lanes.in_thread, stop=self._stop)
+                running.start_soon(runs, self.app.workflows.values())
                 await self._take(link, taking, execution, running, task_status)
                 holding.give_back()
                 execution.close()

@@ -1,4 +1,4 @@
-"""Workflows: functions that go on where they were, whatever dies meanwhile.
+"""Workflows: functions that continue where they were if a worker or a node dies.
 
     @app.workflow
     async def order(flow, order_id):
@@ -9,8 +9,9 @@
 See docs/guides/workflows.md.
 """
 
-from .errors import Cancelled, Mismatch, UnknownRun
-from .flow import Flow, Nursery
+from .errors import Cancelled, Mismatch, NoAnswer, UnknownRun
+from .flow import Flow
+from .nursery import Nursery
 from .workflow import Run, Workflow
 
-__all__ = ["Cancelled", "Flow", "Mismatch", "Nursery", "Run", "UnknownRun", "Workflow"]
+__all__ = ["Cancelled", "Flow", "Mismatch", "NoAnswer", "Nursery", "Run", "UnknownRun", "Workflow"]

@@ -2,159 +2,178 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from random import Random
-from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, NoReturn, TypeVar
 from uuid import UUID
 
-from outcome import Error, Outcome
-
+from leveret.tasks.endpoint.awaiting import on_asyncio
 from leveret.tasks.runnable import Runnable
 
-from .errors import Cancelled
-from .replay import Branch, Join, Replay, Step, wait
+from .nursery import Nursery
+from .replay import Replay
+from .scheduler import Kind, Step, wait
 
 WAIT_MAX_S: Final = 10 * 365 * 86_400
-"""As long as the broker delays a message."""
+"""The longest time for which the broker delays a message."""
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class Definition:
+    """The function of a workflow, under its name."""
+
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError(f"workflow {name} must be an async def")
+        if "/" in name:
+            raise ValueError(f"the name of a workflow must not contain a slash: {name!r}")
+        self.function = function
+        self.name = name
+        self._parameters = inspect.signature(function)
+
+    def __call__(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError(
+            f"workflow {self.name} can't be called directly: start it with .delay(…), or with "
+            "flow.call in another workflow"
+        )
+
+    def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Raise TypeError if the function doesn't take these arguments."""
+        try:
+            self._parameters.bind(None, *args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"{self.name}(): {error}") from None
+
+    def begin(self, replay: Replay, id_: str) -> None:
+        """Run the function of a run up to its first steps."""
+        replay.begin(partial(self.function, Flow(self, replay, id_)))
 
 
 class Flow:
-    """The first argument of each workflow. id: of the run. uid: unlike the id, never used again."""
+    """The first argument of each workflow. `id` is the ID of the run."""
 
-    def __init__(self, replay: Replay, id_: str, uid: str) -> None:
+    def __init__(self, workflow: Definition, replay: Replay, id_: str) -> None:
+        assert replay.history.start is not None
         self.id = id_
+        self._workflow = workflow
         self._replay = replay
-        self._uid = uid
-        self._random = Random(uid)  # noqa: S311 - each replay needs the same numbers
+        self._scheduler = replay.scheduler
+        seed = f"{replay.history.start.id} {replay.history.restarts}"
+        self._random = Random(seed)  # noqa: S311 - each replay needs the same numbers
 
     @property
     def key(self) -> str:
-        """The key of the next step, the same in each try: give it to a payment service, say.
+        """The idempotency key of the next step: a UUID that is the same in each try.
 
-        If the step is a task, this is the task's id.
+        If the step is a task or a workflow, this is its ID.
         """
-        if self._replay.current is None:
-            raise RuntimeError("flow can be used only in the workflow's own function")
-        return f"{self._uid}:{self._replay.current.next_place()}"
+        return self._replay.history.key(self._scheduler.branch.next_place())
 
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Do a step: run a function or a task once, and return its recorded result.
+        """Run a function, a task or another workflow as a step, and return its recorded result.
 
-        A task runs in any worker, and a function or an `async def` in the worker of the run.
-        Values are as JSON gives them back: a tuple is a list.
+        A function runs in the worker of the run: in a thread, or on trio if it is an `async def`.
         """
         if not callable(function):
-            raise TypeError(f"flow.call takes a function or a task, not {function!r}")
-        if isinstance(function, Runnable):
+            raise TypeError(f"flow.call takes a function, a task or a workflow, not {function!r}")
+        kind: Kind = "function"
+        if isinstance(function, Runnable | Definition):
             function.check(args, kwargs)
-            name = function.name
+            kind, name = "task" if isinstance(function, Runnable) else "workflow", function.name
         else:
-            name = getattr(function, "__qualname__", type(function).__qualname__)
-        _, place = self._replay.next_step()
-        return await wait(Step(place, name, partial(function, *args, **kwargs)))
+            name = _name_of(function)
+        return await self._step(kind, name, call=partial(function, *args, **kwargs))
+
+    async def call_asyncio(
+        self, function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Run an `async def` on asyncio as a step. All such steps of a worker share one loop."""
+        call = partial(on_asyncio, partial(function, *args, **kwargs))
+        return await self._step("function", _name_of(function), call=call)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait, for ten years at most. It costs nothing, and survives restarts."""
-        _check(seconds)
-        _, place = self._replay.next_step()
-        await wait(Step(place, "sleep", seconds=seconds))
+        """Wait for up to ten years. Meanwhile, the run is in no worker's memory."""
+        await self._step("sleep", "sleep", seconds=_checked(seconds))
 
     async def wait_for(self, signal: str, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - recorded time
-        """Wait for a signal, and return its payload; None if it hasn't come within `timeout` s.
+        """Wait for a signal or an update, and return its payload; None after `timeout` seconds.
 
-        A signal that came before is taken at once.
+        If the signal has arrived before, this returns at once.
         """
-        if timeout is not None:
-            _check(timeout)
-        _, place = self._replay.next_step()
-        kept = self._replay.kept_signal(signal)
-        if kept is not None:
-            return kept.unwrap()
-        return await wait(Step(place, f"wait for {signal}", signal=signal, seconds=timeout))
+        seconds = None if timeout is None else _checked(timeout)
+        place = self._scheduler.next_place()
+        unread = self._scheduler.take_signal(signal, place)
+        if unread is not None:
+            return unread.unwrap()
+        return await wait(Step(place, "signal", f"wait for {signal}", None, signal, seconds))
+
+    async def answer(self, value: object) -> None:
+        """Answer the update that `wait_for` has returned last. An exception is raised there.
+
+        If that was a plain signal, nobody gets the answer.
+        """
+        branch = self._scheduler.branch
+        update, branch.signal = branch.signal, None
+        await self._step("answer", "answer", call=partial(lambda: value), update=update)
+
+    def query(self, function: F) -> F:
+        """Answer the queries that have this function's name: `@flow.query`.
+
+        The function must only read the run's variables.
+        """
+        if inspect.iscoroutinefunction(function):
+            raise TypeError("a query must be a plain def, because it can't do steps")
+        self._replay.queries[function.__name__] = function
+        return function
+
+    def version(self, name: str, *, retired: bool = False) -> bool:
+        """Return False if the run has passed this place before the call was added, else True.
+
+        retired: no open run needs the old code any more, and the call will be removed.
+        """
+        return self._replay.version(name, is_retired=retired)
+
+    async def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Start the workflow's function again, with these arguments and a fresh history.
+
+        The run keeps its ID and its unread signals.
+        """
+        if self._scheduler.branch.place or self._scheduler.has_branches:
+            raise RuntimeError("flow.restart can't be used inside a nursery: leave it first")
+        self._workflow.check(args, kwargs)
+        await self._step("restart", "restart", call=partial(self._workflow, *args, **kwargs))
+        raise AssertionError("a restart has no result")
 
     def open_nursery(self) -> Nursery:
         """Do steps side by side: `async with flow.open_nursery() as nursery`, as with trio."""
-        return Nursery(self._replay)
+        return Nursery(self._scheduler)
 
     def now(self) -> datetime:
-        """Return the time at which the run last went on; the same in each replay."""
-        return self._replay.now
+        """Return the time of the run's latest record, which is the same in each replay."""
+        return datetime.fromtimestamp(self._replay.now_ms / 1000, UTC)
 
     def random(self) -> float:
-        """Return a random number from 0 to 1; the same in each replay."""
+        """Return a random number from 0 to 1, which is the same in each replay."""
         return self._random.random()
 
     def uuid(self) -> UUID:
-        """Return a random UUID; the same in each replay."""
+        """Return a random UUID, which is the same in each replay."""
         return UUID(int=self._random.getrandbits(128), version=4)
 
-
-class Nursery:
-    """Branches of a run. Its block ends when all of them have; if one fails, the others hear."""
-
-    def __init__(self, replay: Replay) -> None:
-        self._replay = replay
-        self._join = Join()
-        self._errors: list[Exception] = []
-        self._count = 0
-        self._interrupts = False
-        """The block is to hear that a branch has failed."""
-
-    def start_soon(self, function: Callable[..., Awaitable[Any]], /, *args: Any) -> None:
-        """Begin a branch: an `async def`, most often `flow.call`."""
-        self._count += 1
-        branch = Branch(f"{self._place}.{self._count}", function(*args), self._ended)  # type: ignore[arg-type]  # a coroutine
-        self._join.branches[branch] = None
-        self._replay.start(branch)
-        if self._errors:
-            self._replay.cancel_branch(branch)
-
-    async def __aenter__(self) -> Self:
-        self._parent, self._place = self._replay.next_step()
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        if self._interrupts:
-            self._parent.is_to_cancel = False  # its block has ended by itself
-        if isinstance(error, Exception):
-            self._fail(error)
-        elif error is not None:
-            return  # the coroutine is closed, and nobody waits any more
-        if self._join.branches:
-            await wait(self._join)
-        failures = [one for one in self._errors if not isinstance(one, Cancelled)]
-        if failures:
-            raise ExceptionGroup("branches of the workflow failed", failures)
-        if self._errors or self._join.is_cancelled:
-            raise Cancelled("the run was cancelled")
-
-    def _ended(self, branch: Branch, outcome: Outcome[Any]) -> None:
-        del self._join.branches[branch]
-        if isinstance(outcome, Error):
-            assert isinstance(outcome.error, Exception)
-            self._fail(outcome.error)
-        if not self._join.branches and self._parent.waits is self._join:
-            self._replay.joined(self._parent)
-
-    def _fail(self, error: Exception) -> None:
-        is_first = not self._errors
-        self._errors.append(error)
-        if is_first:
-            for branch in list(self._join.branches):
-                self._replay.cancel_branch(branch)
-            if self._parent.waits is not self._join and self._parent is not self._replay.current:
-                self._interrupts = self._parent.waits is None
-                self._replay.interrupt(self._parent)
+    def _step(self, kind: Kind, name: str, **fields: Any) -> Awaitable[Any]:
+        return wait(Step(self._scheduler.next_place(), kind, name, **fields))
 
 
-def _check(seconds: float) -> None:
+def _name_of(function: Callable[..., object]) -> str:
+    while isinstance(function, partial):
+        function = function.func
+    return getattr(function, "__name__", type(function).__name__)
+
+
+def _checked(seconds: float) -> float:
     if not 0 <= seconds <= WAIT_MAX_S:
         raise ValueError(f"a workflow can wait for 0 to {WAIT_MAX_S} seconds, not {seconds}")
+    return seconds

@@ -1,30 +1,40 @@
-"""Workflows as programs see them: started as tasks are, and then signalled or cancelled."""
+"""Workflows as programs see them: they start runs, and send messages to these runs.
+
+A start, a query or an update has an ID like a task's, and its answer comes like a task's result.
+"""
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
 from leveret.client import NotFound
-from leveret.tasks import states
-from leveret.tasks.endpoint.batch import Batch, Outgoing
+from leveret.client.errors import is_passing
+from leveret.histories import records
+from leveret.histories.history import History
+from leveret.histories.records import Record
+from leveret.tasks.endpoint.batch import Batch
 from leveret.tasks.endpoint.steps import Steps
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.ids import new_id
+from leveret.tasks.result import AsyncResult
+from leveret.tasks.routing import Queue
 from leveret.tasks.signature import Caller
 
-from . import records
-from .errors import UnknownRun
-from .flow import Flow
+from . import messages
+from .errors import UnknownRun, reason_of
+from .flow import WAIT_MAX_S, Definition, Flow
+from .replay import Replay
+from .sources import Source, Translate
 
 P = ParamSpec("P")
 T = TypeVar("T")
-ID_MAX: Final = 255
-"""Octets of a queue's name, which has those of the workflow and of its run."""
+F = TypeVar("F", bound=Translate)
+ANSWER_WITHIN_S: Final = 30.0
+CLOCKS_APART_MS: Final = 60_000
 
 
-class Workflow(Generic[P, T]):
+class Workflow(Definition, Generic[P, T]):
     """A workflow, made by `App.workflow`."""
 
     def __init__(
@@ -32,17 +42,24 @@ class Workflow(Generic[P, T]):
         app: Caller,
         function: Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]],
         name: str,
+        keep: float | None = None,
     ) -> None:
-        if not inspect.iscoroutinefunction(function):
-            raise TypeError(f"workflow {name} must be an async def")
+        super().__init__(function, name)
+        if keep is not None and not 0 <= keep <= WAIT_MAX_S:
+            raise ValueError(f"keep must be 0 to {WAIT_MAX_S} seconds, not {keep}")
         self.app = app
-        self.name = name
-        self.function = function
-        self._parameters = inspect.signature(function)
+        self.sources: list[Source] = []
+        self._keep = keep
         self.__doc__ = function.__doc__
 
     def __repr__(self) -> str:
         return f"<@workflow: {self.name}>"
+
+    @property
+    def keep_s(self) -> float:
+        """How long a run is kept after its end."""
+        keep = self.app.conf.result_expires if self._keep is None else self._keep
+        return min(float(keep or 0), WAIT_MAX_S)
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run.
@@ -50,128 +67,186 @@ class Workflow(Generic[P, T]):
         Raises:
             TypeError: the arguments do not fit. OperationalError: the broker did not take it.
         """
-        return self._started(None, args, kwargs)
+        return self.start(new_id(), *args, **kwargs)
 
-    def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as of a result
-        """Start the run with that id, or return it if it exists."""
-        return self._started(id, args, kwargs)
+    def start(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as of a result
+        """Start the run with this ID, or return it if it exists."""
+        run, batch = self._start(id, args, kwargs)
+        self.app._send(batch)
+        return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Do as `delay`, in a task of trio or asyncio."""
-        run, batch = self._start(None, args, kwargs)
-        await self.app._send_async(batch)
-        return run
+        return await self.start_async(new_id(), *args, **kwargs)
 
-    async def start_async(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
+    async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Do as `start`, in a task of trio or asyncio."""
         run, batch = self._start(id, args, kwargs)
         await self.app._send_async(batch)
         return run
 
-    def run(self, id: str) -> Run[T]:  # noqa: A002 - as above
-        """Return the run with that id, which may have been started anywhere."""
-        return Run(self, id)
+    def run(self, id: str | int) -> Run[T]:  # noqa: A002 - as above
+        """Return the run with this ID, which may have been started anywhere."""
+        return Run(self, str(id))
 
-    def _started(self, id_: str | None, args: Any, kwargs: Any) -> Run[T]:
-        run, batch = self._start(id_, args, kwargs)
-        self.app._send(batch)
-        return run
+    def signal_from(self, queue: Queue | str) -> Callable[[F], F]:
+        """Turn the messages of a queue into signals: `@order.signal_from(queue)`.
 
-    def _start(self, id_: str | None, args: Any, kwargs: Any) -> tuple[Run[T], Batch]:
+        The signal has the function's name. The function gets a message, and returns the run's ID
+        and the payload, or None to skip the message.
+        """
+
+        def add(translate: F) -> F:
+            source = Queue(queue) if isinstance(queue, str) else queue
+            self.sources.append(Source(self.name, source, translate.__name__, translate))
+            return translate
+
+        return add
+
+    def misfit(self, history: History, id_: str) -> str | None:
+        """Return why this code can't continue a run, or None if it can. No step is done."""
+        if history.start is None or history.end is not None:
+            return None
+        replay = Replay(history, self.app.conf)
         try:
-            self._parameters.bind(None, *args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"{self.name}(): {error}") from None
-        run, batch, conf = Run(self, id_ or new_id()), Batch(), self.app.conf
-        if len(run.queue.name.encode()) > ID_MAX:
-            raise ImproperlyConfigured(f"the id of a run of {self.name} is too long: {run.id}")
-        batch.queues.append(run.queue)
-        value = [run.id, args, kwargs, self.app.reply_to(), id_ is not None]
-        batch.messages.append(records.record(records.START, self.name, run.queue.name, value, conf))
+            self.begin(replay, id_)
+            replay.catch_up(len(history.events))
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - a worker would pause the run
+            return reason_of(error)
+        finally:
+            replay.scheduler.close()
+        return None
+
+    def _start(self, id_: str | int, args: Any, kwargs: Any) -> tuple[Run[T], Batch]:
+        self.check(args, kwargs)
+        run = self.run(id_)
+        start = Record(records.START, new_id(), reply_to=self.app.reply_to())
+        batch = run._batch(
+            messages.with_value(start, [args, kwargs], self.app.conf.task_serializer)
+        )
+        batch.queues.append(messages.declared(run._queue))
+        run._result = self.app.AsyncResult(start.id)
         return run, batch
 
 
 class Run(Generic[T]):
-    """A run of a workflow."""
+    """A run of a workflow.
+
+    Its methods raise `UnknownRun` if there is no such run, and `OperationalError` if the broker
+    doesn't take their message. Those with a `timeout` raise `TimeoutError`.
+    """
 
     def __init__(self, workflow: Workflow[..., T], id_: str) -> None:
         self.id = id_
-        self.queue = records.history(workflow.name, id_)
-        """Its history."""
+        self._queue = records.history(workflow.name, id_)
         self._workflow = workflow
         self._app = workflow.app
-        self._result = self._app.AsyncResult(id_)
+        self._result: AsyncResult[T] | None = None
+        """The answer to the start, if it was sent from here."""
 
     def __repr__(self) -> str:
         return f"<Run of {self._workflow.name}: {self.id}>"
 
     def result(self, timeout: float | None = None) -> T:
-        """Wait for the end of the run; return its value, or raise what it raised.
-
-        Raises:
-            TimeoutError: it didn't end within `timeout` seconds.
-        """
-        value: T = self._result.get(timeout)
+        """Wait for the end of the run. Return its value, or raise its exception."""
+        if self._result is not None:
+            return self._result.get(timeout)
+        watch = self._record(records.WATCH)
+        if timeout is not None:
+            watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCKS_APART_MS
+        value: T = self._ask(watch, timeout)
         return value
 
     def __await__(self) -> Generator[Any, None, T]:
-        return self._result.__await__()
-
-    @property
-    def status(self) -> str:
-        """STARTED, PAUSED, SUCCESS or FAILURE; PENDING if no such run is known."""
-        known = self._result.state
-        if known != states.PENDING:
-            return known
-        try:
-            self._app._ask(self._exists())
-        except UnknownRun:
-            return states.PENDING
-        return states.STARTED
+        if self._result is not None:
+            return self._result.__await__()
+        return self._ask_async(self._record(records.WATCH)).__await__()
 
     def signal(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
-        """Give the run a signal, for which it may wait by now or later.
-
-        Raises:
-            UnknownRun: there is no such run any more. OperationalError: the broker didn't take it.
-        """
-        self._app._ask(self._exists())
-        self._app._send(self._told(records.SIGNAL, name, payload))
+        """Send a signal. The run may wait for it now or later."""
+        self._send(self._record(records.SIGNAL, name, payload))
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Do as `signal`, in a task of trio or asyncio."""
-        await self._app._ask_async(self._exists())
-        await self._app._send_async(self._told(records.SIGNAL, name, payload))
+        await self._send_async(self._record(records.SIGNAL, name, payload))
 
-    def cancel(self) -> None:
-        """Raise `Cancelled` where the run waits, so that it can undo what it has done.
+    def update(self, name: str, payload: object = True, *, timeout: float = ANSWER_WITHIN_S) -> Any:  # noqa: FBT002 - any value
+        """Send a signal, and return what the run passes to `flow.answer` for it."""
+        return self._ask(self._record(records.SIGNAL, name, payload), timeout)
 
-        Raises:
-            UnknownRun: there is no such run any more. OperationalError: the broker didn't take it.
+    async def update_async(self, name: str, payload: object = True) -> Any:  # noqa: FBT002 - any value
+        """Do as `update`, in a task of trio or asyncio."""
+        return await self._ask_async(self._record(records.SIGNAL, name, payload))
+
+    def query(self, name: str, *args: object, timeout: float = ANSWER_WITHIN_S) -> Any:
+        """Call a function that the run has marked with `@flow.query`, and return its value."""
+        return self._ask(self._record(records.QUERY, name, args), timeout)
+
+    async def query_async(self, name: str, *args: object) -> Any:
+        """Do as `query`, in a task of trio or asyncio."""
+        return await self._ask_async(self._record(records.QUERY, name, args))
+
+    def status(self, *, timeout: float = ANSWER_WITHIN_S) -> str:
+        """Ask a worker whether the run is RUNNING or PAUSED, or ended with SUCCESS or FAILURE."""
+        return str(self.query("", timeout=timeout))
+
+    async def status_async(self) -> str:
+        """Do as `status`, in a task of trio or asyncio."""
+        return str(await self.query_async(""))
+
+    def cancel(self, *, force: bool = False) -> None:
+        """Raise `Cancelled` in the run, so that it can undo what it has done.
+
+        force: don't wait for the calls that are under way, even if they clean up.
         """
-        self._app._ask(self._exists())
-        self._app._send(self._told(records.CANCEL))
+        self._send(self._record(records.CANCEL, records.FORCED if force else ""))
 
-    async def cancel_async(self) -> None:
+    async def cancel_async(self, *, force: bool = False) -> None:
         """Do as `cancel`, in a task of trio or asyncio."""
-        await self._app._ask_async(self._exists())
-        await self._app._send_async(self._told(records.CANCEL))
+        await self._send_async(self._record(records.CANCEL, records.FORCED if force else ""))
 
-    def _told(self, kind: str, name: str = "", payload: object = None) -> Batch:
-        batch, conf = Batch(), self._app.conf
-        headers = {records.NAME: name}
-        told: Outgoing = records.record(
-            kind, self._workflow.name, self.queue.name, payload, conf, **headers
+    def _record(self, kind: str, name: str = "", value: object = None) -> Record:
+        if not isinstance(name, str):
+            raise TypeError(f"the name of a signal or a query must be a text, not {name!r}")
+        return messages.with_value(
+            Record(kind, new_id(), name=name), value, self._app.conf.task_serializer
         )
-        batch.messages.append(told)
+
+    def _batch(self, record: Record) -> Batch:
+        batch = Batch()
+        batch.messages.append(messages.to_run(record, self._queue))
         return batch
+
+    def _send(self, record: Record) -> None:
+        self._app._ask(self._exists())
+        self._app._send(self._batch(record))
+
+    async def _send_async(self, record: Record) -> None:
+        await self._app._ask_async(self._exists())
+        await self._app._send_async(self._batch(record))
+
+    def _answer_to(self, record: Record) -> AsyncResult[Any]:
+        record.reply_to = self._app.reply_to()
+        if record.reply_to is None:
+            raise ImproperlyConfigured("this app gets no answers: create it with backend='rpc://'")
+        answer: AsyncResult[Any] = self._app.AsyncResult(record.id)
+        return answer
+
+    def _ask(self, record: Record, timeout: float | None) -> Any:
+        answer = self._answer_to(record)
+        self._send(record)
+        return answer.get(timeout)
+
+    async def _ask_async(self, record: Record) -> Any:
+        answer = self._answer_to(record)
+        await self._send_async(record)
+        return await answer
 
     def _exists(self) -> Steps:
         try:
-            found = yield "declare_queue", {"name": self.queue.name, "passive": True}
-        except NotFound:
-            raise UnknownRun(
-                f"workflow {self._workflow.name} has no run {self.id}, or it has ended"
-            ) from None
-        found.forget()
+            yield "declare_queue", {"name": self._queue, "passive": True}
+        except NotFound as error:
+            if is_passing(error):
+                raise
+            raise UnknownRun.named(self._queue) from None
         return None

@@ -126,6 +126,12 @@ class Lead:
         return self.reign == self._log.reign
 
     @property
+    def is_idle(self) -> bool:
+        """Whether it has no consumers, and will do nothing by itself."""
+        has_work = self.is_acting or self._is_busy or self.dispatcher.has_lives
+        return not (has_work or self.dispatcher.consumers or self._features.ends_alone)
+
+    @property
     def unacked(self) -> int:
         """Messages that consumers hold."""
         ahead = self._read_ahead.count if self._may_read_ahead else 0

@@ -77,3 +77,10 @@ groups:
         annotations:
           summary: "Messages of {{ $labels.queue }} are delivered again and again"
           description: Workers are lost while they run them, or give them back. See the workers' logs.
+      - alert: LeveretWorkflowRunsPaused
+        expr: max by (vhost, workflow) (leveret_workflow_runs{state="paused"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} runs of {{ $labels.workflow }} are paused"
+          description: "`leveret ctl list_runs --state paused` says why."

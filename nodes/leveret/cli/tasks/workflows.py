@@ -1,0 +1,119 @@
+"""`leveret check-workflows`: replays all open runs on the code in this folder, and does no step."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Iterator
+from functools import partial
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any, Final
+from urllib.error import HTTPError
+from urllib.parse import quote, unquote, urlencode, urlsplit
+from urllib.request import Request, urlopen
+
+import click
+import msgspec
+
+from leveret.cli.ask import ANSWER_WITHIN_S, ask_once
+from leveret.cli.exits import NodeUnreachable, NotDone, PromiseBroken
+from leveret.cli.find import find_node
+from leveret.cli.say import say
+from leveret.cli.tasks.app import of_the_project, with_app
+from leveret.client.address import parse_url
+from leveret.histories.history import History
+from leveret.histories.records import Record
+from leveret.node.operations.operation import Operation
+from leveret.node.operations.workflows.reading import read_history
+from leveret.node.operations.workflows.runs import OPEN, list_runs
+from leveret.node.visible import visible
+from leveret.tasks import App
+
+Ask = Callable[..., Any]
+"""Runs an operation on a node, with the arguments as keywords."""
+SHOWN_MAX: Final = 20
+
+
+@click.command("check-workflows")
+@with_app
+@click.option(
+    "--url",
+    metavar="URL",
+    envvar="LEVERET_MANAGEMENT_URL",
+    help="The HTTP API of a node, such as http://user:password@host:15672.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="The data folder of a node on this machine.",
+)
+def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
+    """Check that the app's workflows can continue all open runs, before you deploy them.
+
+    The command replays the history of each run, does no step, and changes nothing. It ends with
+    exit code 1 if a run would be paused. Without --url and --data-dir, it finds a node as
+    `leveret ctl` does.
+    """
+    with of_the_project():
+        app.import_modules()
+        vhost = parse_url(app.broker_urls()[0]).login.vhost
+    ask: Ask = partial(_by_http, url.strip()) if url else _by_socket(data_dir)
+    checked, broken, unknown = 0, 0, set[str]()
+    for run in ask(list_runs, vhost=vhost, state=OPEN, count=0):
+        workflow = app.workflows.get(run.workflow)
+        if workflow is None:
+            unknown.add(run.workflow)
+            continue
+        problem = workflow.misfit(History(_records(ask, vhost, run.workflow, run.run)), run.run)
+        checked += 1
+        broken += problem is not None
+        if problem is not None and broken <= SHOWN_MAX:
+            say(visible(f"{run.workflow} {run.run}: {problem.splitlines()[0]}"))
+    for name in sorted(unknown):
+        say(visible(f"{name} has open runs, but this app has no workflow with that name"))
+    if broken:
+        raise PromiseBroken(
+            f"this code would pause {broken} of {checked} open runs; keep the old steps for them "
+            "with flow.version"
+        )
+    say(f"This code can continue all open runs: {checked} checked.")
+
+
+def _records(ask: Ask, vhost: str, workflow: str, run: str) -> Iterator[Record]:
+    first = 1
+    while page := ask(read_history, vhost=vhost, workflow=workflow, run=run, first=first):
+        yield from (stored.record() for stored in page)
+        first = page[-1].sequence + 1
+
+
+def _by_socket(data_dir: Path | None) -> Ask:
+    folder = find_node(data_dir, None, is_any_member=True)
+    return lambda operation, **told: ask_once(folder, operation.name, operation.reply, **told)
+
+
+def _by_http(url: str, operation: Operation[..., Any], **arguments: object) -> object:
+    place = operation.variants[0].http[0].removeprefix("GET ")
+    path = place.format_map({name: quote(str(one), safe="") for name, one in arguments.items()})
+    query = urlencode({name: one for name, one in arguments.items() if f"{{{name}}}" not in place})
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        parts = urlsplit("")
+    if parts.scheme not in {"http", "https"}:
+        raise click.UsageError("--url must look like http://user:password@host:15672")
+    node = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
+    login = unquote(f"{parts.username or 'guest'}:{parts.password or 'guest'}")
+    request = Request(f"{node}{path}?{query}")  # noqa: S310 - the scheme is checked
+    request.add_unredirected_header(
+        "Authorization", f"Basic {base64.b64encode(login.encode()).decode()}"
+    )
+    try:
+        with urlopen(request, timeout=ANSWER_WITHIN_S) as answer:  # noqa: S310
+            return msgspec.json.decode(answer.read(), type=operation.reply)
+    except HTTPError as error:
+        with error:
+            reason = error.read(500).decode(errors="replace")
+        raise NotDone(f"{node} answered with status {error.code}: {reason}") from None
+    except (OSError, HTTPException, ValueError) as error:
+        raise NodeUnreachable(f"{node} did not answer as a node does: {error}") from None

@@ -1,0 +1,1 @@
+"""The runs of workflows: list them, show their timelines, and send messages to them."""

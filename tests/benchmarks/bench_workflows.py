@@ -1,0 +1,271 @@
+"""Workflows beside DBOS on PostgreSQL, a long replay, and very many sleeping runs.
+
+    python tests/benchmarks/bench_workflows.py steps --dbos DIR   # after: pip install -t DIR dbos
+    python tests/benchmarks/bench_workflows.py replay
+    python tests/benchmarks/bench_workflows.py sleeping --runs 100000
+
+There is one node and one worker. For DBOS, the script starts its own PostgreSQL with the default
+settings, so both sync each step to the same disk. Without DBOS or PostgreSQL, it measures only
+Leveret. The two take turns, and each figure is the median of the rounds. A step is a plain function
+that returns its argument. CPU time is that of all processes together.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from leveret.client.blocking import connect
+from leveret.histories.records import wakeups
+from leveret.tasks import App
+from tests.benchmarks.bench_tasks import ROOT, cpu_s
+from tests.support import nodes
+
+LOADS = ((1, 1000), (20, 100), (100, 10), (200, 1))
+"""Runs that are started together, and the steps of each."""
+DAY = 86_400
+
+app = App("bench", broker=os.environ.get("BROKER"), backend="rpc://", set_as_current=False)
+
+
+def echo(value):
+    return value
+
+
+@app.workflow(name="count")
+async def count(flow, steps, *, waits=False):
+    for number in range(steps):
+        await flow.call(echo, number)
+    if waits:
+        await flow.wait_for("end")
+    return steps
+
+
+@app.workflow(name="sleeper")
+async def sleeper(flow, number):
+    await flow.call(echo, number)
+    return await flow.wait_for("approved", timeout=90 * DAY)
+
+
+DBOS_PROGRAM = """
+import sys
+from importlib.metadata import version
+from dbos import DBOS
+
+DBOS(config={"name": "bench", "system_database_url": sys.argv[1], "log_level": "ERROR"})
+
+@DBOS.step()
+def echo(value):
+    return value
+
+@DBOS.workflow()
+def count(steps):
+    for number in range(steps):
+        echo(number)
+    return steps
+
+DBOS.launch()
+print(version("dbos"), flush=True)
+for line in sys.stdin:
+    runs, steps = map(int, line.split())
+    handles = [DBOS.start_workflow(count, steps) for _ in range(runs)]
+    assert [steps] * runs == [handle.get_result() for handle in handles]
+    print("done", flush=True)
+DBOS.destroy()
+"""
+
+Contender = tuple[Callable[[int, int], None], list[int]]
+"""What does a load, and the processes that work on it."""
+
+
+@contextmanager
+def process(command: list[str], **options) -> Iterator[subprocess.Popen]:
+    with subprocess.Popen(command, text=True, **options) as started:
+        try:
+            yield started
+        finally:
+            started.terminate()
+
+
+@contextmanager
+def leveret(folder: Path) -> Iterator[tuple[nodes.LeveretProcess, int]]:
+    """Run a node and a worker; give the node, and the worker's process ID."""
+    node = nodes.node(folder)
+    node.start()
+    app.conf.broker_url = node.urls[0]
+    command = [sys.executable, "-m", "leveret.cli.main", "worker", "-l", "error"]
+    command += ["-A", "tests.benchmarks.bench_workflows"]
+    environment = {**os.environ, "BROKER": node.urls[0]}
+    try:
+        with process(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL) as worker:
+            count.delay(10).result(120)
+            yield node, worker.pid
+    finally:
+        app.close()
+        node.kill()
+
+
+def start_dbos(stack: ExitStack, folder: Path, packages: str) -> tuple[str, Contender] | None:
+    environment = {**os.environ, "PYTHONPATH": packages}
+    found = [shutil.which("initdb"), *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))]
+    initdb = next(filter(None, found), None)
+    probe = [sys.executable, "-c", "import dbos"]
+    if not initdb or subprocess.run(probe, env=environment, capture_output=True).returncode:  # noqa: PLW1510
+        print("DBOS or PostgreSQL is not installed, so only Leveret is measured.")
+        return None
+    data, port, user = folder / "postgres", nodes.free_port(), None
+    data.mkdir()
+    if os.geteuid() == 0:  # PostgreSQL refuses to run as root
+        user = "nobody"
+        folder.chmod(0o755)
+        shutil.chown(data, user)
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "user": user, "cwd": data}
+    subprocess.run([initdb, "-U", "bench", "-A", "trust", data], check=True, **quiet)
+    programs = Path(initdb).resolve().parent
+    server = [programs / "postgres", "-D", data, "-h", "127.0.0.1", "-p", str(port), "-k", ""]
+    postgres = stack.enter_context(process(server, **quiet))
+    while subprocess.run([programs / "pg_isready", "-qh127.0.0.1", f"-p{port}"]).returncode:  # noqa: PLW1510
+        assert postgres.poll() is None, "PostgreSQL did not start"
+        time.sleep(0.1)
+    program = folder / "dbos_program.py"
+    program.write_text(DBOS_PROGRAM)
+    command = [sys.executable, program, f"postgresql://bench@127.0.0.1:{port}/bench"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    dbos = stack.enter_context(process(command, env=environment, **pipes))
+
+    def load(runs: int, steps: int) -> None:
+        print(runs, steps, file=dbos.stdin, flush=True)
+        assert dbos.stdout.readline() == "done\n"
+
+    name = f"DBOS {dbos.stdout.readline().strip()}"
+    print(subprocess.check_output([programs / "postgres", "-V"], text=True))
+    load(20, 10)  # opens its connections
+    return name, (load, [dbos.pid, postgres.pid])
+
+
+def load_leveret(runs: int, steps: int) -> None:
+    started = [count.delay(steps) for _ in range(runs)]
+    assert [steps] * runs == [run.result(600) for run in started]
+
+
+def compare(folder: Path, options: argparse.Namespace) -> None:
+    with ExitStack() as stack:
+        node, worker = stack.enter_context(leveret(folder))
+        contenders = {"Leveret": (load_leveret, [node.pid, worker])}
+        contenders.update(filter(None, [start_dbos(stack, folder, options.dbos)]))
+        print("| Runs | Steps of each | Engine | Steps a second | ms a step | CPU ms a step |")
+        print("|---|---|---|---|---|---|")
+        for runs, steps in LOADS:
+            rounds = {name: [] for name in contenders}
+            for _ in range(options.rounds):
+                for name, (load, pids) in contenders.items():
+                    before_s = sum(map(cpu_s, pids)) + time.process_time()
+                    began = time.perf_counter()
+                    load(runs, steps)
+                    took_s = time.perf_counter() - began
+                    time.sleep(0.3)  # for the work that follows a result
+                    used_s = sum(map(cpu_s, pids)) + time.process_time() - before_s
+                    rounds[name].append((took_s, used_s))
+            for name, measured in rounds.items():
+                took_s, used_s = map(statistics.median, zip(*measured, strict=True))
+                total = runs * steps
+                print(
+                    f"| {runs} | {steps:,} | {name} | {total / took_s:,.0f} "
+                    f"| {1000 * took_s / total:.2f} | {1000 * used_s / total:.2f} |",
+                    flush=True,
+                )
+
+
+def replay(folder: Path, options: argparse.Namespace) -> None:
+    """Time a query of a run that is in no worker's memory: it is read and replayed for that."""
+    with leveret(folder) as (_, worker):
+        run = count.delay(options.steps, waits=True)
+        while fill(run._queue)[1] or fill(run._queue)[0] < options.steps:
+            time.sleep(0.5)
+        times, before_s = [], cpu_s(worker)
+        for _ in range(options.rounds):
+            began = time.perf_counter()
+            assert run.status() == "RUNNING"
+            times.append(time.perf_counter() - began)
+            time.sleep(0.5)
+        used_s = (cpu_s(worker) - before_s) / options.rounds
+        print(f"read and replay {options.steps:,} steps: {statistics.median(times):.2f} s")
+        print(f"CPU time of the worker: {used_s:.2f} s")
+
+
+def fill(queue: str) -> tuple[int, int]:
+    """Return the ready messages and the consumers of a queue."""
+    with connect(app.conf.broker_url) as connection, connection.channel() as channel:
+        found = channel.declare_queue(queue, passive=True)
+        return found.message_count, found.consumer_count
+
+
+def resident_mib(pid: int) -> float:
+    """Return the memory of a process and its children."""
+    own = int(Path(f"/proc/{pid}/status").read_text().partition("VmRSS:")[2].split()[0]) / 1024
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    return own + sum(resident_mib(int(child)) for child in children)
+
+
+def sleeping(folder: Path, options: argparse.Namespace) -> None:
+    def show(when: str) -> None:
+        files = [path for path in (folder / "data").rglob("*") if path.is_file()]
+        disk = sum(path.stat().st_blocks for path in files) / 2048
+        print(
+            f"{when}: node {resident_mib(node.pid):.0f} MiB, worker {resident_mib(worker):.0f} "
+            f"MiB, disk {disk:.0f} MiB",
+            flush=True,
+        )
+
+    def approve(number: int) -> None:
+        began = time.perf_counter()
+        sleeper.run(number).signal("approved", number)
+        assert number == sleeper.run(number).result(600)
+        print(f"signal one run and get its result: {time.perf_counter() - began:.3f} s")
+
+    with leveret(folder) as (node, worker):
+        show("without runs")
+        began = time.perf_counter()
+        with ThreadPoolExecutor(8) as pool:
+            for _ in pool.map(lambda number: sleeper.start(number, number).id, range(options.runs)):
+                pass
+        while fill(wakeups(sleeper.name))[0]:
+            time.sleep(0.5)
+        print(f"start {options.runs:,} runs until all sleep: {time.perf_counter() - began:.0f} s")
+        time.sleep(options.settle)
+        before_s = cpu_s(node.pid) + cpu_s(worker)
+        time.sleep(10)
+        print(f"CPU while they sleep: {10 * (cpu_s(node.pid) + cpu_s(worker) - before_s):.1f} %")
+        show("all sleep")
+        approve(0)
+        began = time.perf_counter()
+        node.restart()
+        print(f"kill and start the node: {time.perf_counter() - began:.1f} s")
+        approve(1)
+        show("after the restart")
+
+
+if __name__ == "__main__":
+    PARTS = {"steps": compare, "replay": replay, "sleeping": sleeping}
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("part", choices=PARTS)
+    parser.add_argument("--dbos", default="", help="the folder into which DBOS is installed")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=10_000, help="of the replay")
+    parser.add_argument("--runs", type=int, default=100_000, help="that sleep")
+    parser.add_argument("--settle", type=float, default=5, help="seconds before they are measured")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory() as temporary:
+        PARTS[arguments.part](Path(temporary), arguments)

@@ -1,0 +1,38 @@
+"""The pages of workflows."""
+
+from __future__ import annotations
+
+from leveret.testing.tasks import worker
+from tests.management.test_workflows import Shop
+from tests.support.browser import Visitor, needs_browser, visited
+
+pytestmark = needs_browser
+
+
+async def test_an_operator_approves_an_order_sees_it_fail_and_retries_it(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.click("Workflows")
+        visitor.click("<i>7")
+        visitor.see("wait for approved, until")
+        visitor.click("Send a signal")
+        visitor.fill(payload="yes")
+        visitor.click("Send it")
+        visitor.see("please write JSON")
+        visitor.fill(payload='"yes"')
+        visitor.click("Send it")
+        visitor.see("LookupError: no <b>parcels</b> today")
+        visitor.find("//summary[contains(., 'task ship')]").click()
+        visitor.see("in ship")
+        shop.is_closed = False
+        visitor.click("Retry from the failed step")
+        visitor.click("Retry")
+        visitor.see("succeeded")
+
+    shop = Shop()
+    shop.is_closed = True
+    async with visited(driver) as here, worker(shop.app, here.broker.url):
+        await shop.order.start_async("<i>7", 7)
+        await here.does(steps)
+
+    assert ["charge", "ship", "refund", "ship"] == [name for name, _ in shop.done]

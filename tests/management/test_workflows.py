@@ -1,0 +1,206 @@
+"""Runs of workflows by HTTP: lists, timelines, signals, cancels, retries and permissions."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from urllib.parse import quote
+
+import pytest
+import trio
+
+from leveret.tasks import App
+from leveret.tasks.workflows import Cancelled
+from leveret.testing.tasks import worker
+from tests.support.http_api import managed
+
+RUNS = "/api/workflow-runs/%2F"
+
+
+class Shop:
+    """An app whose code the tests can break."""
+
+    def __init__(self) -> None:
+        self.app = app = App("shop", backend="rpc://", set_as_current=False)
+        self.done: list[tuple[str, str]] = []
+        self.is_closed = self.is_changed = False
+
+        async def charge(key):
+            self.done.append(("charge", key))
+            return {"paid": 7}
+
+        async def refund():
+            self.done.append(("refund", ""))
+
+        @app.task(name="ship", bind=True, shared=False)
+        async def ship(task):
+            self.done.append(("ship", task.request.id))
+            if self.is_closed:
+                raise LookupError("no <b>parcels</b> today")
+
+        @app.workflow(name="order")
+        async def order(flow, number):
+            @flow.query
+            def times(factor):
+                return number * factor
+
+            await (flow.call(refund) if self.is_changed else flow.call(charge, flow.key))
+            try:
+                approval = await flow.wait_for("approved", timeout=3600)
+                await flow.answer([approval])
+                await flow.call(ship)
+            except Exception:
+                await flow.call(refund)
+                raise
+            return approval
+
+        self.order = order
+
+    async def start(self, id_: str = "7"):
+        run = await self.order.start_async(id_, 7)
+        await trio.sleep(3)
+        return run
+
+
+@asynccontextmanager
+async def shop_on(nodes: int = 1):
+    shop = Shop()
+    async with managed(nodes) as here, worker(shop.app, here.cluster.url):
+        yield shop, here
+
+
+def outline(seen) -> list[tuple[str, str]]:
+    return [(event["title"], event["state"]) for event in seen["events"]]
+
+
+async def test_every_node_shows_a_run_and_sends_it_messages(autojump_clock) -> None:
+    id_ = "a/b <c> 100%"
+    place = f"{RUNS}/order/{quote(id_, safe='')}"
+    async with shop_on(3) as (shop, here):
+        run = await shop.start(id_)
+        for api in here.nodes.values():
+            seen = await api.get(place)
+            assert ("RUNNING", 1, False) == (seen["state"], seen["workers"], seen["is_in_worker"])
+            [waits] = seen["waits_for"]
+            assert "wait for approved" == waits["title"]
+            assert 3600 == round((waits["due_ms"] - waits["at_ms"]) / 1000)
+            asked = await api.call("POST", f"{place}/query", {"name": "times", "args": [3]})
+            assert {"answer": 21} == asked.fields
+
+        body = {"name": "approved", "payload": {"by": "ada"}}
+        updated = await here.nodes[2].call("POST", f"{place}/update", body)
+        assert [{"by": "ada"}] == updated.fields["answer"]
+        assert {"by": "ada"} == await run
+        await trio.sleep(3)
+        seen = await here.api.get(place)
+        late = await here.api.call("POST", f"{place}/signal", {"name": "approved"})
+
+    assert [
+        ("start", ""),
+        ("function charge", "done"),
+        ("wait for approved", "done"),
+        ("received approved", ""),
+        ("answer", "done"),
+        ("task ship", "done"),
+        ("end", "done"),
+    ] == outline(seen)
+    charge = seen["events"][1]
+    assert ('{"paid": 7}', shop.done[0][1]) == (charge["value"], charge["key"])
+    assert (400, True) == (late.status, "has already ended" in late.json["reason"])
+
+
+async def test_a_failed_run_shows_its_stack_and_is_retried_from_that_step(autojump_clock) -> None:
+    async with shop_on() as (shop, here):
+        api, place, shop.is_closed = here.api, f"{RUNS}/order/7", True
+        await shop.start()
+        early = await api.call("POST", f"{place}/retry")
+        await api.call("POST", f"{place}/signal", {"name": "approved"})
+        await trio.sleep(3)
+        [listed] = await api.get(RUNS, state=" Failure ")
+        [failed] = [one for one in (await api.get(place))["events"] if one["title"] == "task ship"]
+        wrong = await api.call("POST", f"{place}/retry", {"step": "9"})
+
+        shop.is_closed = False
+        assert "4" == (await api.call("POST", f"{place}/retry")).fields["step"]
+        assert await shop.order.run("7") is True
+        await trio.sleep(3)
+        [counted] = await api.get("/api/workflows/%2F")
+
+    assert [400, 400] == [early.status, wrong.status]
+    assert "LookupError: no <b>parcels</b> today" == listed["reason"] == failed["error"]
+    assert "in ship\n" in failed["stack"]
+    assert ["charge", "ship", "refund", "ship"] == [name for name, _ in shop.done]
+    assert shop.done[1] != shop.done[3]
+    assert [0, 0, 1] == [counted[state] for state in ("running", "failure", "success")]
+
+
+async def test_a_cancelled_run_can_be_continued_from_the_step_where_it_waited(
+    autojump_clock,
+) -> None:
+    async with shop_on() as (shop, here):
+        place, run = f"{RUNS}/order/7", await shop.start()
+        await here.api.call("POST", f"{place}/cancel")
+        with pytest.raises(Cancelled):
+            await run
+        await trio.sleep(3)
+        assert ("wait for approved", "cancelled") in outline(await here.api.get(place))
+
+        await here.api.call("POST", f"{place}/retry", {"step": "2"})
+        await here.api.call("POST", f"{place}/signal", {"name": "approved", "payload": "yes"})
+        assert "yes" == await shop.order.run("7")
+
+
+async def test_a_paused_run_is_listed_and_counted_until_its_code_is_corrected(
+    autojump_clock,
+) -> None:
+    async def paused() -> tuple[list[str], str]:
+        lines = (await here.api.call("GET", "/metrics")).body.decode().splitlines()
+        [line] = [one for one in lines if one.startswith('leveret_workflow_runs{state="paused"')]
+        rows = await here.api.get(RUNS, state="paused")
+        return [row["reason"] for row in rows], line.split()[-1]
+
+    async with shop_on() as (shop, here):
+        run, _ = await shop.start(), await shop.start("8")
+        shop.is_changed = True
+        for _ in range(10):  # the reason is no longer among the latest records
+            await run.signal_async("other")
+        await trio.sleep(130)
+        [reason], count = await paused()
+        assert "has 'charge' as step 1, but the code has 'refund' as step 1" in reason
+        assert "1.0" == count
+
+        shop.is_changed = False
+        await here.api.call("POST", f"{RUNS}/order/7/resume")
+        await trio.sleep(3)
+        assert ([], "0.0") == await paused()
+
+
+async def test_a_user_needs_permissions_for_the_queue_of_a_run(autojump_clock) -> None:
+    async with shop_on() as (shop, here):
+        for id_ in ("hidden", "seen", "own"):
+            await shop.start(id_)
+        await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
+        rights = {"configure": "", "write": "/own$", "read": "/(own|seen)$"}
+        await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
+        ada, body = here.api.as_user("ada"), {"name": "times", "args": [1]}
+
+        assert ["own", "seen"] == [row["run"] for row in await ada.get(RUNS)]
+        assert [] == await ada.get("/api/workflows/%2F")
+        for id_, reads, writes in (("hidden", 401, 401), ("seen", 200, 401), ("own", 200, 200)):
+            place = f"{RUNS}/order/{id_}"
+            assert reads == (await ada.call("GET", place)).status
+            assert reads == (await ada.call("GET", f"{place}/history")).status
+            assert reads == (await ada.call("POST", f"{place}/query", body)).status
+            for verb in ("signal", "resume", "cancel"):
+                assert writes == (await ada.call("POST", f"{place}/{verb}", body)).status
+
+
+async def test_the_actor_of_a_sleeping_run_ends_and_comes_back_for_a_signal(autojump_clock) -> None:
+    async with shop_on(3) as (shop, here):
+        run = await shop.start()
+        nodes = [here.parts[number] for number in here.nodes]
+        uid = nodes[0].catalog.model.queue("/", "workflow.order/7").uid
+        assert any(uid in node.directory.awake for node in nodes)
+        await trio.sleep(15)
+        assert not any(uid in node.directory.awake for node in nodes)
+        await run.signal_async("approved")
+        assert await run is True
