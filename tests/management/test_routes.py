@@ -90,6 +90,18 @@ administrators  204 DELETE /api/connections/username/{user}
 monitors        200 GET    /api/connections/{name}
 administrators  204 DELETE /api/connections/{name}
 monitors        200 GET    /api/connections/{name}/channels
+tagged          200 GET    /api/stream/connections
+viewers         200 GET    /api/stream/connections/{vhost}
+monitors        200 GET    /api/stream/connections/{vhost}/{name}
+administrators  204 DELETE /api/stream/connections/{vhost}/{name}
+viewers         200 GET    /api/stream/connections/{vhost}/{name}/publishers
+viewers         200 GET    /api/stream/connections/{vhost}/{name}/consumers
+tagged          200 GET    /api/stream/publishers
+viewers         200 GET    /api/stream/publishers/{vhost}
+viewers         200 GET    /api/stream/publishers/{vhost}/{queue}
+tagged          200 GET    /api/stream/consumers
+viewers         200 GET    /api/stream/consumers/{vhost}
+members         200 GET    /api/stream/{vhost}/{queue}/tracking
 tagged          200 GET    /api/channels
 viewers         200 GET    /api/vhosts/{vhost}/channels
 monitors        200 GET    /api/channels/{name}
@@ -356,7 +368,7 @@ async def test_each_route_is_for_whom_it_is_with_rabbitmq(autojump_clock) -> Non
             for user in USERS:
                 async with AsyncExitStack() as clients:
                     names = {}
-                    if re.search("/api/(connections|channels)/{name}", route):
+                    if re.search("/(connections|channels)/({vhost}/)?{name}", route):
                         address = url.replace("guest:guest", "x:x") + "shop"
                         await clients.enter_async_context(connect(address))
                         [connection] = await api.get("/api/connections")

@@ -36,3 +36,9 @@ async def with_stream(nodes: Cluster, node: int = 1, **arguments: str) -> Stream
 async def send(client: StreamClient, *bodies: bytes, publisher: int = 0, first: int = 1) -> None:
     """Publish one chunk, and wait for its confirm."""
     await client.publish(publisher, range(first, first + len(bodies)), map(entry, bodies))
+
+
+async def leader_of(nodes: Cluster, client: StreamClient) -> int:
+    """Return the number of the node that leads stream `s`."""
+    _, (leader, *_) = await client.metadata("s")
+    return next(n for n, node in nodes._nodes.items() if node.stream_addresses == (leader,))

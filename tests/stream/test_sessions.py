@@ -146,9 +146,9 @@ async def test_a_frame_with_more_entries_than_a_chunk_holds_is_split(
     autojump_clock: MockClock, client: StreamClient
 ) -> None:
     await client.do(frames.DeclarePublisher, 1, "named", "s")
-    await client.publish(1, range(66_000), [entry(b"")] * 66_000)
+    await client.publish(1, range(5_000), [batch([b"", b""])] * 5_000)
 
-    assert 65_535 == (await stats(client))["last_chunk_id"]
+    assert 2 * 4_096 == (await stats(client))["last_chunk_id"]
 
 
 async def test_each_credit_allows_one_chunk(

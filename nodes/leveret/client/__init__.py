@@ -51,6 +51,7 @@ from .producer import Producer
 from .publisher import Publisher
 from .results import ConnectionStatistics, Guarantee, Queue
 from .serializers import JSON, MSGPACK, RAW, Serializer
+from .super_streams import SuperStream
 
 __all__ = [
     "JSON",
@@ -89,6 +90,7 @@ __all__ = [
     "ResourceLocked",
     "Retry",
     "Serializer",
+    "SuperStream",
     "TimedOut",
     "TransactionLost",
     "Unroutable",

@@ -5,15 +5,16 @@ The blocking face has the same calls, made from these: so they await nothing but
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from leveret.amqp import spec
-from leveret.amqp.fields import Value
+from leveret.amqp.fields import Long, Value
 
 from .errors import Misuse
 from .results import Queue, name_of
+from .super_streams import SuperStream
 from .waiting import wait_for
 
 if TYPE_CHECKING:
@@ -351,3 +352,65 @@ class Declarations(Asking):
         """
         method = spec.QueuePurge(queue=name_of(queue))
         return (await self._ask(method, spec.QueuePurgeOk)).message_count
+
+    async def declare_super_stream(
+        self,
+        name: str,
+        partitions: int | Sequence[str] = 3,
+        *,
+        arguments: Mapping[str, Value] | None = None,
+    ) -> SuperStream:
+        """Declare a super stream: the exchange `name`, and the streams `name-0`, `name-1` …
+
+        partitions: the number of streams, or a binding key for each of them.
+        arguments: for each stream, such as `x-max-age`.
+
+        Raises:
+            Misuse: there are no partitions, or two have the same key.
+            PreconditionFailed: the exchange or a stream exists with other arguments.
+
+        Example:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         invoices = await channel.declare_super_stream("invoices", 2)
+            ...         key = invoices.routing_key("customer 7")
+            ...         await channel.publish(b"paid", key, exchange=invoices.name)
+            ...         print(invoices.partitions)
+            >>> trio.run(main)
+            ['invoices-0', 'invoices-1']
+        """  # noqa: D415 - the ellipsis ends the sentence
+        keys = tuple(map(str, range(partitions) if isinstance(partitions, int) else partitions))
+        if isinstance(partitions, str) or not keys or len(set(keys)) < len(keys):
+            raise Misuse(
+                "partitions must be a positive number or a list of different binding keys, not "
+                f"{partitions!r}"
+            )
+        found = SuperStream(name, keys)
+        table: dict[str, Value] = {"x-queue-type": "stream", "x-queue-leader-locator": "balanced"}
+        table |= arguments or {}
+        marked: dict[str, Value] = {"x-super-stream": True}
+        exchange = spec.ExchangeDeclare(
+            exchange=name, type="direct", durable=True, arguments=marked
+        )
+        await self._ask(exchange, spec.ExchangeDeclareOk)
+        for order, (stream, key) in enumerate(zip(found.partitions, keys, strict=True)):
+            queue = spec.QueueDeclare(queue=stream, durable=True, arguments=table)
+            await self._ask(queue, spec.QueueDeclareOk)
+            place: dict[str, Value] = {"x-stream-partition-order": Long(order)}
+            binding = spec.QueueBind(queue=stream, exchange=name, routing_key=key, arguments=place)
+            await self._ask(binding, spec.QueueBindOk)
+        return found
+
+    async def delete_super_stream(self, super_stream: SuperStream) -> None:
+        """Delete a super stream with all its partitions and messages.
+
+        Example:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         regions = await channel.declare_super_stream("regions", ["eu", "us"])
+            ...         await channel.delete_super_stream(regions)
+            >>> trio.run(main)
+        """
+        for stream in super_stream.partitions:
+            await self._ask(spec.QueueDelete(queue=stream), spec.QueueDeleteOk)
+        await self._ask(spec.ExchangeDelete(exchange=super_stream.name), spec.ExchangeDeleteOk)

@@ -38,13 +38,17 @@ async def show_connections(call: Call, vhost: str | None = None) -> object:
     return Rows(rows, _connection, lambda one: one.connection.name)
 
 
-@route("GET /api/connections/{name}")
+@route("GET /api/connections/{name}", "GET /api/stream/connections/{vhost}/{name}")
 async def show_connection(call: Call, name: str) -> Shown:
     """Show a connection."""
     return _connection(await _find(call, name))
 
 
-@route("DELETE /api/connections/{name}", "DELETE /api/connections/username/{user}")
+@route(
+    "DELETE /api/connections/{name}",
+    "DELETE /api/connections/username/{user}",
+    "DELETE /api/stream/connections/{vhost}/{name}",
+)
 async def close_connections(call: Call, name: str | None = None) -> None:
     """Close a connection, or all connections of a user.
 

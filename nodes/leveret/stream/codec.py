@@ -22,6 +22,8 @@ FRAME_MAX: Final = 1 << 20
 FRAME_BYTES_MAX: Final = 8 << 20
 """What it accepts. RabbitMQ 4.0 doesn't enforce the agreed size, so clients may exceed it."""
 LOGIN_FRAME_BYTES_MAX: Final = 8_192
+VIEW_BYTES: Final = 1_024
+"""Smaller entries are copied, because a copy is quicker than a view."""
 ITEMS_MAX: Final = 10_000
 """Of a list or map in a request."""
 
@@ -102,7 +104,7 @@ class Decoder:
     def __init__(self, message_size_max: int) -> None:
         self._message_size_max = message_size_max
         self._frame_bytes_max = LOGIN_FRAME_BYTES_MAX
-        self._parts: list[bytes] = []
+        self._unfinished = bytearray()
         self._needed_bytes = 0
         self._has_failed = False
         self.unfinished_bytes = 0
@@ -111,31 +113,39 @@ class Decoder:
         """Return the frames that `data` completes. After a `Refused`, all input is ignored."""
         if self._has_failed:
             return []
-        if self._parts:
-            self._parts.append(data)
-            self.unfinished_bytes += len(data)
-            if self.unfinished_bytes < self._needed_bytes:
-                return []
-            data = b"".join(self._parts)
         found: list[Frame | Refused] = []
-        at, self._needed_bytes = 0, SIZE.size
+        at = 0
         try:
-            while at + SIZE.size <= len(data):
-                (size,) = SIZE.unpack_from(data, at)
-                if size > self._frame_bytes_max:
-                    raise self._too_large(size)
-                end = at + SIZE.size + size
-                if end > len(data):
-                    self._needed_bytes = end - at
-                    break
-                found.append(self._frame(data, at, end))
-                at = end
+            # Only the frame that was begun is copied; the others are read where they are.
+            while self.unfinished_bytes:
+                part = data[at : at + self._needed_bytes - self.unfinished_bytes]
+                at += len(part)
+                self._unfinished += part
+                self.unfinished_bytes += len(part)
+                if self.unfinished_bytes < self._needed_bytes:
+                    return found
+                self._take(bytes(self._unfinished), 0, found)
+            self._take(data, at, found)
         except Refused as error:
             found.append(error)
-            self._has_failed, at = True, len(data)
-        self.unfinished_bytes = len(data) - at
-        self._parts = [data[at:]] if self.unfinished_bytes else []
+            self._has_failed, self.unfinished_bytes = True, 0
         return found
+
+    def _take(self, data: bytes, at: int, found: list[Frame | Refused]) -> None:
+        """Add the whole frames from `at` on to `found`, and keep the rest."""
+        self._needed_bytes = SIZE.size
+        while at + SIZE.size <= len(data):
+            (size,) = SIZE.unpack_from(data, at)
+            if size > self._frame_bytes_max:
+                raise self._too_large(size)
+            end = at + SIZE.size + size
+            if end > len(data):
+                self._needed_bytes = end - at
+                break
+            found.append(self._frame(data, at, end))
+            at = end
+        self.unfinished_bytes = len(data) - at
+        self._unfinished = bytearray(memoryview(data)[at:])
 
     def _too_large(self, size: int) -> Refused:
         reason = f"frame too large: it has {size} bytes, and the limit is {self._frame_bytes_max}"
@@ -170,6 +180,7 @@ class Decoder:
         add_id, add_entry = frame.ids.append, frame.entries.append
         size_at, size_max = SIZE.unpack_from, self._message_size_max
         value: str | None = None
+        view = memoryview(data)
         for _ in range(count):
             start = at + 8
             publishing_id = data[at:start]
@@ -193,7 +204,7 @@ class Decoder:
                     continue
                 frame.messages += messages - 1
             add_id(publishing_id)
-            add_entry(data[start:at])
+            add_entry(data[start:at] if size < VIEW_BYTES else view[start:at])
             if has_values:
                 frame.values.append(value)
         if at != end:
@@ -266,13 +277,16 @@ def deliver_head(
     size: int,
     crc: int,
     stamp_ms: int,
+    reference_size: int,
     committed: int | None,
 ) -> bytes:
     """Encode a delivery up to its entries, which have `size` bytes.
 
     committed: the offset of the stream's last chunk for version 2 of the frame, or None.
     """
-    chunk = _CHUNK.pack(_MAGIC, 0, entries, messages, stamp_ms, 1, offset, crc, size, 0, 0)
+    # RabbitMQ reports the size of its record of a named publisher, but doesn't send the record.
+    trailer = reference_size and reference_size + 10
+    chunk = _CHUNK.pack(_MAGIC, 0, entries, messages, stamp_ms, 1, offset, crc, size, trailer, 0)
     rest = _CHUNK.size + size - SIZE.size
     if committed is None:
         return _DELIVER.pack(_DELIVER.size + rest, frames.DELIVER, 1, subscription) + chunk

@@ -14,7 +14,9 @@ from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused
+from leveret.broker.channels.descriptions import ConsumerDescription
 from leveret.broker.channels.telling import tell_queue
+from leveret.broker.connections.descriptions import Describe
 from leveret.broker.connections.dialect import Dialect
 from leveret.broker.connections.messages import Beat, HungUp
 from leveret.broker.connections.one_channel import OneChannelConnection
@@ -31,6 +33,7 @@ from leveret.broker.queues.replicated.stream_state import Member
 from leveret.broker.stream_arguments import SEQUENCE
 
 from . import codec, frames
+from .descriptions import DescribeStreams
 from .frames import Code, Refused
 from .login import Codec, Login
 from .publisher import Publisher
@@ -120,6 +123,16 @@ class StreamConnection(OneChannelConnection[None]):
             case LeaderChanged():
                 if any(one.consumer is message.consumer for one in self.subscriptions.values()):
                     tell_queue(self, message.uid, Attach(message.consumer, again=True))
+            case Describe():
+                consumers = [
+                    ConsumerDescription(one.queue.uid, one.consumer.tag or "", False, 0, 0, False)
+                    for one in self.subscriptions.values()
+                ]
+                channels, is_held = self._channels.values(), self._is_held()
+                message.answer_for(channels, is_open=self._is_open, is_held=is_held, more=consumers)
+            case DescribeStreams():
+                publishers = [one.describe() for one in self.publishers.values()]
+                message.reply((publishers, [one.describe() for one in self.subscriptions.values()]))
             case Overdue():
                 if self._asked(message.correlation) is not None:
                     reason = f"no answer to a consumer update within {UPDATE_WITHIN_S:.0f} s"
@@ -329,7 +342,7 @@ class StreamConnection(OneChannelConnection[None]):
         shard.watch(queue.uid, self._look_soon)
         respond = partial(self.send, codec.response(request))
         if partition is None:
-            subscription.start()
+            subscription.start(request.spec)
             respond()
             self._check()
         else:
@@ -510,4 +523,4 @@ def _check_reference(reference: str) -> None:
 def stream(hub: Hub, *, is_tls: bool) -> Dialect:
     """Return what a node's listeners for the stream protocol speak."""
     actor = partial(StreamConnection, hub=hub, is_tls=is_tls)
-    return Dialect("stream", Codec, partial(Login, hub=hub), actor)
+    return Dialect("stream", Codec, partial(Login, hub=hub), actor, read_bytes_max=codec.FRAME_MAX)

@@ -108,7 +108,7 @@ class Publish(Frame):
     publisher: int
     ids: list[bytes]
     """The publishing id of each entry, as it is on the wire."""
-    entries: list[bytes]
+    entries: list[bytes | memoryview]
     messages: int
     values: list[str | None]
     """The filter value of each entry; empty in version 1 of the frame."""

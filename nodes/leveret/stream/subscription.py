@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.broker.queues.replicated import stream_commands
 
 from . import codec
+from .descriptions import SubscriptionSeen
 from .frames import OffsetSpec, Start
 from .reading import read_chunk, resolve, wanted_by
 
@@ -38,27 +39,48 @@ class Subscription:
         self.queue = queue
         self.shard = shard
         self.consumer = consumer
-        self.properties = request.properties
+        self._properties = request.properties
         self.credit: int = request.credit
-        self.consumed = 0
+        self._consumed = 0
         self.position: int | None = None
         """The sequence number of the next message; None while the subscription is inactive."""
         self.turns: Turns | None = None
         """None unless it is a single active consumer."""
-        self._spec = request.spec
+        self.spec = request.spec
         self._wanted = wanted_by(request.properties)
 
-    def start(self, spec: OffsetSpec | None = None) -> None:
-        """Start to read at `spec`, or else where the client asked to when it subscribed."""
-        if spec is None or spec.start is Start.UNCHANGED:
-            spec = self._spec
+    def describe(self) -> SubscriptionSeen:
+        """Return what operators see."""
+        state, position = self.shard.state(self.queue.uid), self.position
+        lag = 0 if state is None or position is None else state.next - max(position, state.first)
+        return SubscriptionSeen(
+            stream=self.queue.name,
+            subscription_id=self.number,
+            credits=self.credit,
+            consumed=self._consumed,
+            offset=0 if position is None else position - 1,
+            offset_lag=lag,
+            active=position is not None,
+            activity_status="up"
+            if self.turns is None
+            else "single_active"
+            if position
+            else "waiting",
+            properties=self._properties,
+        )
+
+    def start(self, spec: OffsetSpec) -> None:
+        """Start to read."""
         self.position = resolve(self.shard.state(self.queue.uid), spec)
 
     def deliver(self, budget_bytes: int, *, version: int) -> int:
         """Send chunks while there is credit and budget; return the remaining budget."""
         state = self.shard.state(self.queue.uid)
         position = self.position
-        if position is None or state is None or position >= state.next:
+        if position is None or state is None:
+            return budget_bytes
+        if position >= state.next:
+            self.position = state.next  # less than before if a `written` stream has lost its end
             return budget_bytes
         if self.credit <= 0 or state.is_paused:
             return budget_bytes
@@ -80,13 +102,14 @@ class Subscription:
                     size=chunk.size,
                     crc=chunk.crc,
                     stamp_ms=chunk.stamp_ms,
+                    reference_size=chunk.reference_size,
                     committed=committed,
                 )
                 self._host.send_stored(self.queue, head, entries)
                 self.credit -= 1
                 messages += chunk.messages
         self.position = position
-        self.consumed += messages
+        self._consumed += messages
         self._host.count_delivered(self.queue, messages)
         return budget_bytes
 
@@ -104,6 +127,8 @@ class Turns:
         self._is_active = False
         """What the client was told last."""
         self._is_submitting = False
+        self._next = 0
+        """The stream's next offset when the client was asked. It may take long to answer."""
 
     def join(self, partition: int, then: Callable[[], None]) -> None:
         """Join the group, and call `then` before the first consumer update."""
@@ -120,12 +145,13 @@ class Turns:
         subscription = self._subscription
         state = subscription.shard.state(subscription.queue.uid)
         group = state.stream.groups.get(self._name) if state and state.stream else None
-        if group is None or self._member not in group.members:
+        if state is None or group is None or self._member not in group.members:
             return False
         if self.asked is None and group.active == self._member:
             is_wanted = group.wanted == self._member
             if is_wanted != self._is_active:
                 self._is_active, subscription.position = is_wanted, None
+                self._next = state.next - 1
                 self.asked = self._host.ask_consumer(subscription.number, is_active=is_wanted)
             elif not is_wanted:
                 self._submit(stream_commands.STEP_DOWN)
@@ -135,6 +161,10 @@ class Turns:
         """Take the client's answer to the consumer update."""
         self.asked = None
         if self._is_active:
+            if spec.start is Start.UNCHANGED:
+                spec = self._subscription.spec
+            if spec.start is Start.NEXT:
+                spec = OffsetSpec(Start.OFFSET, self._next)
             self._subscription.start(spec)
         else:
             self._submit(stream_commands.STEP_DOWN)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from leveret.actors import Request
-from leveret.broker.channels.descriptions import ChannelDescription, describe
+from leveret.broker.channels.descriptions import ChannelDescription, ConsumerDescription, describe
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,10 +28,21 @@ class ConnectionDescription(msgspec.Struct, frozen=True):
 class Describe(Request[ConnectionDescription]):
     """To a connection: tell what it has; answered between two batches, so not while it sends."""
 
-    def answer_for(self, channels: Iterable[ChannelState], *, is_open: bool, is_held: bool) -> None:
+    def answer_for(
+        self,
+        channels: Iterable[ChannelState],
+        *,
+        is_open: bool,
+        is_held: bool,
+        more: Iterable[ConsumerDescription] = (),
+    ) -> None:
         """Answer with what `channels` have.
 
         is_open: nobody has asked for the end. is_held: an alarm has the client wait.
+        more: consumers that belong to no channel; they are listed with the first one.
         """
         state: ConnectionState = "closing" if not is_open else "blocked" if is_held else "running"
-        self.reply(ConnectionDescription(state, [describe(channel) for channel in channels]))
+        described = [describe(channel) for channel in channels]
+        if described:
+            described[0].consumers.extend(more)
+        self.reply(ConnectionDescription(state, described))

@@ -32,6 +32,8 @@ class Dialect(NamedTuple):
     actor: Callable[[Conversation[Any]], ConnectionActor]
     others: Mapping[bytes, Dialect] = {}
     """What else clients of the same port may speak, by the octets with which they begin."""
+    read_bytes_max: int = 0
+    """If a client sends much, the reader takes up to so many bytes at once; 0: the usual size."""
 
     async def of(self, stream: ClientStream) -> tuple[Dialect, bytes]:
         """Return what a client speaks, and what it has said by then."""

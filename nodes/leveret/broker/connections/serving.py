@@ -80,7 +80,7 @@ async def serve(
                     async with trio.open_nursery() as reader:
                         # In a task of its own: all that is between a task's first call and its
                         # wait is gone through each time that it goes on.
-                        reader.start_soon(read, stream, protocol, ref, flow)
+                        reader.start_soon(read, stream, protocol, ref, flow, dialect.read_bytes_max)
                 finally:
                     tell(ref, HungUp())
             await ref.stopped()
@@ -92,7 +92,9 @@ async def serve(
         flow.close()
 
 
-async def read(stream: ClientStream, protocol: Codec, ref: Ref[object], flow: Flow) -> None:
+async def read(
+    stream: ClientStream, protocol: Codec, ref: Ref[object], flow: Flow, bytes_max: int = 0
+) -> None:
     """Pass on what comes, as fast as the broker takes it, until the end."""
     turn = this_turn()
     size_bytes = 0  # since the last events: it may be all of one message
@@ -106,7 +108,10 @@ async def read(stream: ClientStream, protocol: Codec, ref: Ref[object], flow: Fl
             size_bytes += len(data)
             flow.received_bytes += len(data)
             events = protocol.receive_data(data)
-            if len(data) >= CHUNK_BYTES:
+            if bytes_max:
+                # A large buffer costs time even if little arrives, so its size follows the traffic.
+                chunk_bytes = min(max(4 * len(data), CHUNK_BYTES), bytes_max)
+            elif len(data) >= CHUNK_BYTES:
                 is_dense = len(events) * LARGE_CHUNK_BYTES > EVENTS_MAX * len(data)
                 chunk_bytes = CHUNK_BYTES if is_dense or not events else LARGE_CHUNK_BYTES
             if events:

@@ -10,8 +10,10 @@ import secrets
 import shutil
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, fields
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -26,7 +28,7 @@ from leveret.cli.exits import (
 from leveret.cli.local.children import NODE_PROGRAM, POLL_S, Child, State, stop_children
 from leveret.cli.local.free_ports import free_port, trouble_with
 from leveret.cli.welcome import url_of
-from leveret.node.configuration.sections import environment_name
+from leveret.node.configuration.sections import SETTINGS, StreamSection, environment_name
 from leveret.transport.identity import Address
 from leveret.transport.security import new_token, write_private
 
@@ -126,6 +128,17 @@ def _management(base_port: int, number: int, nodes: int) -> Address | None:
     if environment_name("management.listen") in os.environ:
         return None
     return Address(HOST, _port_beside(base_port, MANAGEMENT_PORT_OFFSET, number, nodes))
+
+
+def _stream_settings(number: int) -> list[str]:
+    """Return the options that give a node its own ports, if the stream protocol is on."""
+    given: dict[str, Any] = {}
+    for field in fields(StreamSection):
+        name = f"stream.{field.name}"
+        with suppress(KeyError, ValueError):  # the node itself explains a wrong value
+            given[field.name] = SETTINGS[name].parse(os.environ[environment_name(name)])
+    own = StreamSection(**given).of_process(number)
+    return [f"--set=stream.{key}={','.join(map(str, getattr(own, key)))}" for key in given]
 
 
 def check_ports(base_port: int, nodes: int) -> None:
@@ -229,6 +242,7 @@ class LocalCluster:
         ]
         if node.management is not None:
             command += ["--set", f"management.listen={node.management}"]
+        command += _stream_settings(node.id)
         try:
             log = node.log.open("ab")
         except OSError as error:

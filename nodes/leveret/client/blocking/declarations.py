@@ -94,3 +94,5 @@ class Declarations(Asking):
     delete_queue = _blocking(trio_face.Declarations.delete_queue)
     delete_exchange = _blocking(trio_face.Declarations.delete_exchange)
     purge_queue = _blocking(trio_face.Declarations.purge_queue)
+    declare_super_stream = _blocking(trio_face.Declarations.declare_super_stream)
+    delete_super_stream = _blocking(trio_face.Declarations.delete_super_stream)

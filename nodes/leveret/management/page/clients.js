@@ -5,6 +5,7 @@ import { call, path } from "./api.js";
 import { useLive } from "./live.js";
 import { Action, Answer, at, Badge, Empty, Facts, Filter, Link, Name, Pages, say, Table } from "./parts.js";
 import { useVhosts, VHOST, withVhost } from "./queues.js";
+import { StreamClients } from "./streams.js";
 import { ago, count, number, rate, size } from "./texts.js";
 import { text } from "./values.js";
 
@@ -77,6 +78,7 @@ export function Connection({ names: [, name] }) {
       ["Received", size(one.recv_oct)], ["Sent", size(one.send_oct)],
       ...["product", "version", "platform"].map((key) => [`Client's ${key}`, text(one.client_properties?.[key])]),
     ]} /></section>
+    ${one.protocol === "stream" && html`<${StreamClients} of=${one} />`}
     <section><h2>Channels</h2><${Answer} of=${channels}>${(rows) =>
       rows.length
         ? html`<${Table} label="Channels" columns=${CHANNELS.slice(2)} rows=${rows} keyOf=${(channel) => channel.name} />`

@@ -1,8 +1,8 @@
 """Reads a stream message by message, also where the messages are stored in chunks.
 
 A message in a chunk has no stored form that consumers of other protocols could be sent. So it is
-converted when a consumer reaches it, and gets a `Location` whose entry is its negative sequence
-number. `read` accepts these entries as well as those of the log.
+converted when a consumer reaches it, and gets a `Location` whose entry is `~sequence`. That is
+less than -1, which stands for no entry. `read` accepts these entries as well as those of the log.
 """
 
 from __future__ import annotations
@@ -112,13 +112,13 @@ class Unpacking:
                 if record is None:
                     record = self._convert(messages[sequence - first], chunk.values[place])
                     self._records[sequence] = record
-                yield sequence, Location(-sequence, 0, len(record))
+                yield sequence, Location(~sequence, 0, len(record))
             if first + len(messages) < stop:
                 yield stop - 1, None
 
     def read(self, entry: int) -> memoryview:
         """Return a log entry, or a message that `messages_from` has yielded since `forget`."""
-        return memoryview(self._records[-entry]) if entry < 0 else self._log.read(entry)
+        return memoryview(self._records[~entry]) if entry < 0 else self._log.read(entry)
 
     def forget(self) -> None:
         """Free the converted messages."""

@@ -24,9 +24,8 @@ SIZE: Final = Struct(">I")
 BATCH: Final = Struct(">BHII")
 """0x80 + 16 * codec, number of messages, size without compression, size."""
 IS_BATCH: Final = 0x80
-ENTRIES_MAX: Final = 0xFFFF
 
-_ROW: Final = Struct("<QIHQIIIIQ")
+_ROW: Final = Struct("<QIHQIIIIQB")
 
 
 class StoredChunk(NamedTuple):
@@ -46,6 +45,8 @@ class StoredChunk(NamedTuple):
     crc: int
     """CRC-32 of its entries."""
     stamp_ms: int
+    reference_size: int = 0
+    """Bytes of its publisher's name."""
 
     def values(self, log_entry: memoryview) -> Sequence[str | None]:
         """Return the filter value of each entry; None for an entry that has no value."""

@@ -60,7 +60,7 @@ class Facts(NamedTuple):
 
 def append(
     uid: int,
-    entries: Sequence[bytes],
+    entries: Sequence[bytes | memoryview],
     messages: int,
     *,
     reference: str = "",
@@ -99,11 +99,9 @@ def apply_append(
             messages -= sum(count for _, _, count in skipped)
             entries, offset, size = entries - known, offset + start, size - start
         remember(stream.publishing_ids, reference, _ID.unpack_from(ids, len(ids) - 8)[0])
-    queue.append_chunk(
-        StoredChunk(
-            queue.next, messages, entries, log_entry, offset, size, values_size, crc, stamp_ms
-        )
-    )
+    where = log_entry, offset, size, values_size
+    name_size = len(reference.encode())
+    queue.append_chunk(StoredChunk(queue.next, messages, entries, *where, crc, stamp_ms, name_size))
 
 
 def apply_other(queue: QueueState, head: Sequence[Any]) -> None:
