@@ -46,6 +46,7 @@ FIELDS = {
         "NOT count = 1 AND NOT (count = 1 OR none)  OR FALSE = FALSE",
         "none = 1 OR count = 5",
         "UTC() = 1000",
+        "count BETWEEN 1 AND 5 AND count NOT BETWEEN 6 AND 7",
     ],
 )
 def test_a_true_condition_wants_the_message(condition: str) -> None:
@@ -147,6 +148,8 @@ def test_any_text_is_a_condition_or_refused(text: str) -> None:
         ("amqp:application-properties-filter", {"none": None}, True),
         ("amqp:application-properties-filter", {"is_new": 1}, False),
         ("amqp:sql-filter", "count > 3", True),
+        ("apache.org:selector-filter:string", "count in (5) and JMSType like 'order%'", True),
+        ("apache.org:selector-filter:string", "JMSPriority > 4 or is_new = false", False),
     ],
 )
 def test_filters_look_at_fields(descriptor: str, value: object, is_wanted: bool) -> None:
@@ -173,6 +176,7 @@ def test_filters_that_mean_nothing_are_not_in_force() -> None:
         "b": Described(Symbol("amqp:properties-filter"), {}),
         "c": Described(Symbol("hare"), "x"),
         "d": "x",
+        "e": Described(Symbol("apache.org:selector-filter:string"), "JMSRedelivered"),
     }
 
     assert ({}, None) == take_selector(wrong, lambda: 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from trio.testing import MockClock
@@ -172,6 +173,7 @@ async def test_lists_show_connections_and_consumers(autojump_clock: MockClock) -
 
         (connection,) = await here.api.get("/api/connections")
         (consumer,) = await here.api.get("/api/consumers")
+        (session,) = await here.api.get(f"/api/connections/{quote(connection['name'])}/sessions")
 
     assert ("AMQP 1-0", 4_096, 5) == (
         connection["protocol"],
@@ -179,3 +181,7 @@ async def test_lists_show_connections_and_consumers(autojump_clock: MockClock) -
         connection["channel_max"],
     )
     assert "q" == consumer["queue"]["name"]
+    assert [NODE] == [link["target_address"] for link in session["incoming_links"]]
+    assert [(NODE, 99), ("/queues/q", 0)] == [
+        (link["source_address"], link["credit"]) for link in session["outgoing_links"]
+    ]

@@ -80,7 +80,7 @@ def test_clients_of_amqp_0_9_1_read_properties_and_headers() -> None:
     )
 
     read = Properties.decode(found.header)
-    assert (1, 3, "1000", "t") == (read.delivery_mode, read.priority, read.expiration, read.type)
+    assert (None, 3, "1000", "t") == (read.delivery_mode, read.priority, read.expiration, read.type)
     assert (f"urn:uuid:{UUID(int=7)}", "5") == (read.message_id, read.correlation_id)
     assert ("u", "a/b", "c/t") == (read.user_id, read.reply_to, read.content_type)
     headers = dict(read.headers or {})

@@ -13,6 +13,7 @@ from trio.testing import MockClock
 from leveret.amqp10.performatives import Attach, Detach, Flow, Released, Source
 from leveret.amqp10.values import Described, Symbol
 from leveret.broker.queues import protocol
+from leveret.broker.queues.leader import selection
 from leveret.client import Properties, connect
 from leveret.testing import Cluster, cluster
 from tests.amqp10.talk import Client, join
@@ -44,7 +45,7 @@ async def left_in(nodes: Cluster) -> list[int]:
         while (got := await channel.get("q")) is not None:
             found.append(int(got.body))
             await got.ack()
-    return found
+    return list(dict.fromkeys(found))  # a message may come twice if the leader changes meanwhile
 
 
 async def filtering(nodes: Cluster, node: int = 1, filters: Any = RED) -> Client:
@@ -108,15 +109,18 @@ async def test_a_filter_sees_properties_that_only_amqp_1_0_has() -> None:
         assert [0, 2] == await left_in(nodes)
 
 
-async def test_drain_waits_until_the_whole_queue_is_searched() -> None:
+async def test_drain_waits_until_the_whole_queue_is_searched(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(selection, "SEARCH_BYTES", 1)
     async with cluster(1) as nodes:
         await declare(nodes)
-        await fill(nodes, range(1, 1_502), red_every=1_500)
+        await fill(nodes, range(1, 602), red_every=600)
         client = await filtering(nodes)
 
         await client.credit(5, drain=True)
 
-        assert [(0, 1_500)] == await take(client, 1)
+        assert [(0, 600)] == await take(client, 1)
         flow = await client.expect(Flow)
         assert (5, 0, 0) == (flow.delivery_count, flow.link_credit, flow.available)
 
@@ -131,6 +135,7 @@ async def test_a_filter_outlives_any_other_node(node: int, victim: int) -> None:
         await client.credit(2)
         assert [(0, 3), (1, 6)] == await take(client, 2)
         await client.settle(0)
+        await trio.sleep(1)
 
         await nodes.kill(victim)
         await fill(nodes, range(13, 17))

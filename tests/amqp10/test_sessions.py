@@ -240,7 +240,7 @@ async def test_an_anonymous_link_survives_a_message_to_nowhere(
         ("/exchanges/amq.default/q", "amqp:invalid-field"),
         ("/queues/a b", "amqp:invalid-field"),
         ("/queues/%ff", "amqp:invalid-field"),
-        ("q", "amqp:invalid-field"),
+        ("/q", "amqp:invalid-field"),
     ],
 )
 async def test_a_link_to_nowhere_is_refused_and_its_session_goes_on(

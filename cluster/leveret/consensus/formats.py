@@ -19,7 +19,7 @@ NEWEST: Final = 4
 """1: the first release. 2: the catalog keeps the agreement, and each member's program. 3: it keeps
 runtime parameters, and which nodes have a copy of which group. 4: shards keep the chunks,
 stored offsets and consumer groups of the stream protocol, members apply early entries, and a
-new queue can prefer some shards."""
+new queue can prefer some shards. Shards also keep the notes of messages."""
 
 
 @dataclass(frozen=True, slots=True)

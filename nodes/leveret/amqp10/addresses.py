@@ -1,10 +1,12 @@
-"""Where an address leads: RabbitMQ 4's second version of them. Pure.
+"""Where an address leads: RabbitMQ's two versions of addresses. Pure.
 
 | Address | A message goes to | Messages come from |
 |---|---|---|
 | `/queues/NAME` | the queue NAME | that queue |
 | `/exchanges/NAME/KEY` | the exchange NAME with the routing key KEY | |
 | `/exchanges/NAME` | the same with an empty key | |
+
+For the first version, see `parse_old`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from leveret.amqp.fields import SHORTSTR_MAX
 
-from .errors import INVALID_FIELD, Failure
+from .errors import INVALID_FIELD, NOT_FOUND, Failure
 
 QUEUES: Final = "/queues/"
 EXCHANGES: Final = "/exchanges/"
@@ -60,6 +62,47 @@ def parse_source(address: str) -> str:
     if not name:
         raise _invalid(address)
     return name
+
+
+class OldAddress(NamedTuple):
+    """An address of the first version."""
+
+    route: Route
+    has_key: bool = True
+    """False: the subject of each message is its routing key."""
+    makes_queue: bool = False
+    """The queue is declared if it is missing."""
+
+
+def parse_old(address: str) -> OldAddress | None:
+    """Return what an address of the first version means; None if it is of the second.
+
+    Raises:
+        Failure: it leads nowhere.
+    """
+    if address.startswith((QUEUES, EXCHANGES)):
+        return None
+    if address.startswith("$"):
+        # Such as Azure's `$cbs`: a queue of that name would swallow the requests.
+        raise Failure(NOT_FOUND, f"there is no node '{address[:300]}'")
+    parts = [part.replace("%2F", "/") for part in address.split("/")]
+    if not address.startswith("/"):
+        parts = ["", "queue", address.replace("%2F", "/")]
+    if all(len(part.encode()) <= SHORTSTR_MAX for part in parts):
+        match parts[1:]:
+            case ["queue"]:
+                return OldAddress(Route("", ""), has_key=False)
+            case ["queue", name] if name:
+                return OldAddress(Route("", name), makes_queue=True)
+            case ["amq", "queue", name] if name:
+                return OldAddress(Route("", name))
+            case ["topic", key]:
+                return OldAddress(Route("amq.topic", key))
+            case ["exchange", name] if name:
+                return OldAddress(Route(name, ""), has_key=False)
+            case ["exchange", name, key] if name:
+                return OldAddress(Route(name, key))
+    raise _invalid(address)
 
 
 def queue_of_address(address: str) -> str | None:

@@ -2,38 +2,42 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import spec
-from leveret.broker.channels.operations import asking, consumers, naming, queues
+from leveret.amqp.errors import AmqpError
+from leveret.broker.channels.operations import asking, bindings, consumers, naming, queues
 from leveret.broker.channels.operations.exchanges import find_exchange
+from leveret.broker.queues.messages import QueueFailed
 from leveret.broker.replies import PREFIX
 from leveret.broker.stream_arguments import is_stream
+from leveret.catalog.catalog import ChangeRefused
 
-from .addresses import Route, parse_source, parse_target, queue_address
+from .addresses import Route, parse_old, parse_source, parse_target, queue_address
 from .errors import INVALID_FIELD, NOT_IMPLEMENTED, Failure
 from .filters import compile_selector, take_selector, take_stream_filters
 from .performatives import Source, Target
-from .values import Described, Int, Symbol, ULong
+from .values import Described, Int, Symbol, UInt, ULong
 
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
 
     from .performatives import Attach
-    from .session import Outgoing
+    from .session import Incoming, Outgoing
 
 STREAM_WINDOW: Final = 256
 """Messages of a stream that wait here for a client's credit."""
 _PRIORITY: Final = "rabbitmq:priority"
-_SETTLED: Final = 1
+_TIMEOUT: Final = "rabbitmq:consumer-timeout"
 _VOLATILE: Final = "rabbitmq:volatile-queue"
 """The capability of a source for replies."""
 _DELETE_ON_CLOSE: Final = 0x2B
 
 
-async def attach_incoming(channel: ChannelState, attach: Attach) -> Route | None:
-    """Return where a client's messages go; None if each says it itself.
+async def attach_incoming(channel: ChannelState, link: Incoming, attach: Attach) -> None:
+    """Find out where the messages of a link go.
 
     Raises:
         Failure, AmqpError: they cannot go there.
@@ -42,16 +46,20 @@ async def attach_incoming(channel: ChannelState, attach: Attach) -> Route | None
     if not isinstance(target, Target):
         # A coordinator of transactions is another one.
         raise Failure(NOT_IMPLEMENTED, "the target of a link must be a queue or an exchange")
-    _check(attach, target)
-    if attach.rcv_settle_mode and attach.snd_settle_mode != _SETTLED:
-        raise Failure(NOT_IMPLEMENTED, "rcv-settle-mode second is not supported")
+    if target.dynamic:
+        link.temporary = await _make_temporary(channel)
+        _name_node(target, link.temporary)
     if target.address is None:
-        return None
+        return
     if not isinstance(target.address, str):
         raise Failure(INVALID_FIELD, "the address of a target is not a string")
-    route = parse_target(target.address)
-    await _find(channel, route)
-    return route
+    old = parse_old(target.address)
+    link.route = parse_target(target.address) if old is None else old.route
+    link.has_key = old is None or old.has_key
+    if old is not None and old.makes_queue and not old.route.key.startswith(PREFIX):
+        await _make_missing(channel, old.route.key, target)
+    if link.route.exchange or link.has_key:
+        await _find(channel, link.route)
 
 
 async def _find(channel: ChannelState, route: Route) -> None:
@@ -79,22 +87,28 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
         Failure, AmqpError: there is no such queue, or the client may not have its messages.
     """
     source = attach.source
-    if isinstance(source, Source):
-        _check(attach, source)
-        if source.dynamic:
-            await _make_node(channel, link, source)
-            if link.replies is not None:
-                return
+    if isinstance(source, Source) and source.dynamic:
+        await _make_node(channel, link, source)
+        if link.replies is not None:
+            source.filter = None
+            return
     if not isinstance(source, Source) or not isinstance(source.address, str):
         raise Failure(INVALID_FIELD, "the source of a link must have the address of a queue")
-    link.queue = parse_source(source.address)
+    link.queue = await _queue_of(channel, link, source, source.address)
     missing = naming.no_queue(channel, link.queue)
     queue = await asking.find(channel, lambda: naming.queue_named(channel, link.queue), missing)
     link.is_stream = is_stream(queue)
+    if source.distribution_mode is not None:  # only a stream keeps what was consumed
+        source.distribution_mode = "copy" if link.is_stream else "move"
     arguments: dict[str, Value] = {}
     priority = (attach.properties or {}).get(_PRIORITY)
     if isinstance(priority, Int):
         arguments["x-priority"] = int(priority)
+    timeout_ms = (attach.properties or {}).get(_TIMEOUT)
+    if isinstance(timeout_ms, UInt):
+        arguments["x-consumer-timeout"] = int(timeout_ms)
+    # A message that is too large for the link must not count as delivered.
+    link.acks_itself = link.is_stream or (link.is_settled and link.size_max > 0)
     # The client finds in the answer which of its filters are in force.
     given, now_ms = source.filter or {}, channel.services.directory.now_ms
     taken, selector = take_selector(given, now_ms)
@@ -106,11 +120,12 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
     method = spec.BasicConsume(
         queue=link.queue,
         consumer_tag=link.tag,
-        no_ack=link.is_settled and not link.is_stream,
+        no_ack=link.is_settled and not link.acks_itself,
         arguments=arguments,
     )
     channel.prefetch = STREAM_WINDOW if link.is_stream else 0
     await consumers.consume(channel, method, selector=selector)
+    link.uid = queue.uid
 
 
 async def _make_node(channel: ChannelState, link: Outgoing, source: Source) -> None:
@@ -129,22 +144,51 @@ async def _make_node(channel: ChannelState, link: Outgoing, source: Source) -> N
         )
         name = link.replies.name
     else:
-        method = spec.QueueDeclare(exclusive=True, auto_delete=True, nowait=True)
-        await queues.declare_queue(channel, method)
-        name = channel.last_queue
-    source.address, source.expiry_policy = queue_address(name), "link-detach"
-    source.dynamic_node_properties = {
+        name = link.temporary = await _make_temporary(channel)
+    _name_node(source, name)
+
+
+async def _make_temporary(channel: ChannelState) -> str:
+    """Declare a queue for one link, and return its name."""
+    await queues.declare_queue(channel, spec.QueueDeclare(exclusive=True, nowait=True))
+    return channel.last_queue
+
+
+def _name_node(end: Source | Target, name: str) -> None:
+    """Tell the client the address of the dynamic node that it asked for."""
+    end.address, end.expiry_policy = queue_address(name), "link-detach"
+    end.dynamic_node_properties = {
         Symbol("lifetime-policy"): Described(ULong(_DELETE_ON_CLOSE), [])
     }
 
 
-def _check(attach: Attach, end: Source | Target) -> None:
-    """Refuse what no link here does.
+async def delete_temporary(channel: ChannelState, name: str) -> None:
+    """Delete the queue that was made for a link. If this fails, it ends with the connection."""
+    with suppress(AmqpError, ChangeRefused, QueueFailed):
+        await queues.delete_queue_named(channel, spec.QueueDelete(queue=name))
 
-    Raises:
-        Failure: the client asks for it.
-    """
-    if end.dynamic and isinstance(end, Target):
-        raise Failure(NOT_IMPLEMENTED, "only a source can be dynamic")
-    if attach.unsettled:
-        raise Failure(NOT_IMPLEMENTED, "links cannot be resumed, so 'unsettled' must be empty")
+
+async def _queue_of(channel: ChannelState, link: Outgoing, source: Source, address: str) -> str:
+    """Return the queue of a source; an address of the first version may have it declared."""
+    old = parse_old(address)
+    if old is None:
+        return parse_source(address)
+    exchange, key = old.route
+    if exchange:
+        await find_exchange(channel, exchange)
+        link.temporary = await _make_temporary(channel)
+        bind = spec.QueueBind(queue=link.temporary, exchange=exchange, routing_key=key)
+        await bindings.bind_queue(channel, bind)
+        return link.temporary
+    if not old.has_key:
+        raise Failure(INVALID_FIELD, "the source of a link must have the address of a queue")
+    if old.makes_queue:
+        await _make_missing(channel, key, source)
+    return key
+
+
+async def _make_missing(channel: ChannelState, name: str, end: Source | Target) -> None:
+    await asking.catch_up(channel)
+    if naming.queue_named(channel, name) is None:
+        method = spec.QueueDeclare(queue=name, durable=bool(end.durable), nowait=True)
+        await queues.declare_queue(channel, method)

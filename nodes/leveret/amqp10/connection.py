@@ -17,13 +17,14 @@ from leveret.amqp import errors, spec
 from leveret.amqp.errors import ProtocolError
 from leveret.amqp.states import ConnectionState
 from leveret.broker.connections.connection import CLOSE_WITHIN_S
+from leveret.broker.connections.descriptions import Describe
 from leveret.broker.connections.messages import Beat, HungUp
 from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
 from leveret.broker.publishing.run import MESSAGE_BYTES
-from leveret.broker.queues.messages import ConsumerFailed
+from leveret.broker.queues.messages import ConsumerFailed, ConsumerTimedOut
 from leveret.broker.replies import Replies
 
-from .attaching import attach_incoming, attach_outgoing
+from .attaching import attach_incoming, attach_outgoing, delete_temporary
 from .codec import EMPTY_FRAME, Failed, Message, Said, frame_of
 from .consuming import Asked, Consuming
 from .credits import CreditSharing
@@ -32,10 +33,13 @@ from .errors import (
     HANDLE_IN_USE,
     ILLEGAL_STATE,
     RESOURCE_DELETED,
+    RESOURCE_LIMIT,
     UNATTACHED,
     Failure,
     failure_of,
 )
+from .filters import shown_filters
+from .outcomes import FAILED, RELEASED, Outcome, resume
 from .performatives import (
     Accepted,
     Attach,
@@ -50,6 +54,7 @@ from .performatives import (
     Rejected,
     Released,
     Source,
+    Target,
     error_said,
 )
 from .publishing import Publishing
@@ -75,7 +80,6 @@ if TYPE_CHECKING:
     from leveret.broker.connections.one_channel import Then
     from leveret.broker.queues.messages import Deliver
 
-    from .addresses import Route
     from .login import Codec
 
 log = logging.getLogger(__name__)
@@ -93,6 +97,14 @@ class _Ready:
 
     def __init__(self, link: Outgoing) -> None:
         self.link = link
+
+
+class _Failed:
+    """From a link that was writing messages: it has to be detached."""
+
+    def __init__(self, link: Outgoing, failure: Failure) -> None:
+        self.link = link
+        self.failure = failure
 
 
 class Amqp10Connection(OneChannelConnection[None]):
@@ -124,6 +136,22 @@ class Amqp10Connection(OneChannelConnection[None]):
                 if self._is_open and self._links.get(message.link.tag) is message.link:
                     self._touched[CHANNEL] = self.channel
                     self.channel.consuming.ready(message.link.tag)
+            case _Failed():
+                if self._is_open and self._links.get(message.link.tag) is message.link:
+                    self._touched[CHANNEL] = self.channel
+                    self.detach(message.link, message.failure)
+            case ConsumerTimedOut():
+                link = self._links.get(message.consumer.tag or "")
+                if link is not None and self.channel.consuming.has(message.uid, message.consumer):
+                    self.channel.consuming.timed_out(message)
+                    self._touched[CHANNEL] = self.channel
+                    detail = f"a message of queue '{link.queue}' was not settled in time"
+                    self.detach(link, Failure(RESOURCE_LIMIT, detail))
+            case Describe():
+                message.links = [
+                    one for known in self._sessions.values() for one in known.describe()
+                ]
+                super().receive(message)
             case Asked():
                 if self._is_open:
                     self._touched[CHANNEL] = self.channel
@@ -317,22 +345,26 @@ class Amqp10Connection(OneChannelConnection[None]):
             return
         if attach.role:
             tag = f"{session.channel}.{attach.handle}"
-            link = Outgoing(session, attach.handle, tag)
+            link = Outgoing(session, attach.handle, attach.name, tag)
+            link.size_max = attach.max_message_size or 0
+            link.fail = lambda failure: tell(self.ref, _Failed(link, failure))
             link.is_settled = attach.snd_settle_mode == 1
             link.read = self._consuming.read
             session.links[attach.handle] = self._links[tag] = link
             self.do(self._attach_outgoing(link, attach), refused)
         else:
-            self.do(self._attach_incoming(session, attach), refused)
+            incoming = session.links[attach.handle] = Incoming(session, attach.handle, attach.name)
+            self.do(self._attach_incoming(incoming, attach), refused)
 
-    async def _attach_incoming(self, session: Session, attach: Attach) -> Then:
-        route = await attach_incoming(self.channel, attach)
-        return partial(self._attached_incoming, session, attach, route)
+    async def _attach_incoming(self, link: Incoming, attach: Attach) -> Then:
+        await attach_incoming(self.channel, link, attach)
+        return partial(self._attached_incoming, link, attach)
 
-    def _attached_incoming(self, session: Session, attach: Attach, route: Route | None) -> None:
-        link = Incoming(session, attach.handle, route)
-        session.links[attach.handle] = link
-        link.credit = CREDIT
+    def _attached_incoming(self, link: Incoming, attach: Attach) -> None:
+        session = link.session
+        assert isinstance(attach.target, Target), "`attach_incoming` has seen to it"
+        link.address = None if attach.target.address is None else str(attach.target.address)
+        link.delivery_count, link.credit = attach.initial_delivery_count or 0, CREDIT
         self.say(
             session,
             Attach(
@@ -355,6 +387,7 @@ class Amqp10Connection(OneChannelConnection[None]):
     def _attached_outgoing(self, link: Outgoing, attach: Attach) -> None:
         source = attach.source
         assert isinstance(source, Source), "`attach_outgoing` has seen to it"
+        link.address, link.filters = str(source.address), shown_filters(source.filter or {})
         source.default_outcome = Released()
         if source.outcomes is None:
             source.outcomes = Array(Symbol(f"amqp:{name}:list") for name in OUTCOMES)
@@ -372,12 +405,15 @@ class Amqp10Connection(OneChannelConnection[None]):
                 max_message_size=attach.max_message_size,
             ),
         )
+        entry = self.channel.consumers.get(link.tag)
+        if attach.unsettled and entry is not None and not link.is_stream:
+            resume(self, entry, attach.unsettled)
         if link.replies is None:
             self.services.timers.after(READY_AFTER_S, self.ref, _Ready(link))
 
     def _refuse_link(self, session: Session, attach: Attach, failure: Failure) -> None:
         """Tell the client that a link cannot be, which begins like one that can."""
-        link = session.links.pop(attach.handle, None) or Link(session, attach.handle)
+        link = session.links.pop(attach.handle, None) or Link(session, attach.handle, attach.name)
         if isinstance(link, Outgoing):
             self._links.pop(link.tag, None)
         session.links[attach.handle] = link
@@ -405,16 +441,20 @@ class Amqp10Connection(OneChannelConnection[None]):
         self._release_link(link)
         self.say(link.session, Detach(link.handle, closed=True, error=error_said(failure)))
 
-    def _release_link(self, link: Link) -> None:
+    def _release_link(self, link: Link, outcome: Outcome = RELEASED) -> None:
         """Return what the client holds by a link."""
+        if link.temporary and self._is_open:
+            self.beside(delete_temporary(self.channel, link.temporary))
+            link.temporary = ""
         if isinstance(link, Outgoing) and link.tag and self._is_open:
-            self._consuming.release(link)
+            self._consuming.release(link, outcome)
             if self._links.get(link.tag) is link:
                 del self._links[link.tag]
 
     def _release_session(self, session: Session) -> None:
         for link in session.links.values():
-            self._release_link(link)
+            if not link.is_detached:
+                self._release_link(link, FAILED)
         session.links.clear()
 
     def _end_session(self, session: Session, failure: Failure) -> None:

@@ -10,15 +10,19 @@ import trio
 from leveret.actors import tell
 from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations.asking import ask
-from leveret.broker.queues.messages import Count, QueueFailed
+from leveret.broker.channels.telling import tell_queue
+from leveret.broker.queues.messages import Annotate, Count, QueueFailed
 
-from .errors import INVALID_FIELD, Failure
-from .performatives import Accepted, Disposition, Flow, Modified, Rejected, Released
+from .outcomes import Outcome, outcome_of
+from .performatives import Disposition, Flow
 from .session import Outgoing, TransferEncoder
 from .values import SERIAL
 
 if TYPE_CHECKING:
-    from leveret.broker.channels.transaction import End as Outcome
+    from collections.abc import Sequence
+
+    from leveret.broker.channels.transaction import End
+    from leveret.broker.queues.messages import LocalConsumer
     from leveret.broker.replies import Replies
 
     from .seams import Host
@@ -126,29 +130,36 @@ class Consuming:
         """
         if not said.role:
             return  # of what it published, and has settled
-        match said.state:
-            case Accepted():
-                outcome: Outcome = "ack"
-            case Rejected() | Modified(undeliverable_here=True):
-                outcome = "reject"
-            case Released() | Modified():
-                outcome = "requeue"
-            case _:
-                detail = f"Unrecognised state in DISPOSITION: {said.state!r}"
-                raise Failure(INVALID_FIELD, detail, scope="session")
+        outcome = outcome_of(said.state)
         last = said.first if said.last is None else said.last
-        for tag, link in session.take_unsettled(said.first, last):
-            if not link.is_stream:
-                self.settle(tag, outcome)
+        taken = session.take_unsettled(said.first, last)
+        self._end([tag for tag, link in taken if not link.is_stream], outcome)
         if not said.settled:
             self._host.say(session, Disposition(False, said.first, last, True, said.state))
 
-    def release(self, link: Outgoing) -> None:
+    def _end(self, tags: Sequence[int], outcome: Outcome) -> None:
+        """Tell the queues what becomes of messages."""
+        channel = self._host.channel
+        if outcome.end != "ack":
+            found: dict[tuple[int, LocalConsumer], list[int]] = {}
+            for one in filter(None, map(channel.settling.unacked.get, tags)):
+                found.setdefault((one.uid, one.consumer), []).append(one.sequence)
+            for (uid, consumer), sequences in found.items():
+                note = Annotate(consumer, sequences, outcome.headers, outcome.count_offset)
+                tell_queue(channel.connection, uid, note)
+        for tag in tags:
+            self.settle(tag, outcome.end)
+
+    def release(self, link: Outgoing, outcome: Outcome) -> None:
         """Give back what the client holds by a link, and give it nothing more."""
         link.credit = 0
-        for tag in link.session.forget(link):
-            if not link.is_stream:
-                self.settle(tag, "requeue")
+        held = link.session.forget(link) + link.refused
+        if link.is_stream:
+            # Nothing returns to a stream, but its consumer is let go only if it holds nothing.
+            self.read += [*link.refused, *(tag for tag, _, _ in link.kept)]
+            link.kept.clear()
+        elif link.replies is None:
+            self._end(held, outcome)
         self._host.channel.consuming.forget(link.tag)
         if link.replies is not None:
             self._host.services.directory.replies.forget(link.replies)
@@ -160,7 +171,7 @@ class Consuming:
         for tag in read:
             self.settle(tag, "ack")
 
-    def settle(self, tag: int, outcome: Outcome) -> None:
+    def settle(self, tag: int, end: End) -> None:
         """Tell a queue what becomes of a message."""
         with suppress(AmqpError):  # it was taken from the client meanwhile
-            self._host.channel.settling.take(tag, outcome, multiple=False)
+            self._host.channel.settling.take(tag, end, multiple=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from leveret.broker.channels.sharing import Sharing
+from leveret.broker.channels.sharing import Part, Sharing
 from leveret.broker.channels.turns import Turns
 
 if TYPE_CHECKING:
@@ -94,3 +94,11 @@ class CreditSharing(Sharing):
         """As `Sharing`; links: as `Credits`."""
         super().__init__(connection, channel, consumers, 0, ())
         self._turns = Credits(links)
+        self._links = links
+
+    def take(self) -> tuple[list[Part], list[Part]]:
+        """As `Sharing.take`; the links note which messages they will write."""
+        taken, refused = super().take()
+        for message, start, stop in taken:
+            self._links[message.consumer.tag or ""].sequences += message.sequences[start:stop]
+        return taken, refused

@@ -6,6 +6,7 @@ that other consumers get the remaining messages. For a stream, the consumer's ow
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
     Wants = Callable[[Fields], bool]
 
+log = logging.getLogger(__name__)
+
 FIELDS_MAX: Final = 16
 """Of one filter by properties."""
 _ARGUMENTS: Final = {
@@ -40,6 +43,9 @@ _BY_FIELDS: Final[dict[object, str]] = {
 }
 """The sections whose fields are compared, by descriptor."""
 _SQL: Final[tuple[object, ...]] = ("amqp:sql-filter", 0x120)
+_JMS: Final[tuple[object, ...]] = ("apache.org:selector-filter:string", 0x0000468C_00000004)
+SHOWN_MAX: Final = 500
+"""Characters of a filter that operators see."""
 FILTERS_MAX: Final = 8
 """Of one link: the leader of a queue has to apply all of them to each message."""
 
@@ -96,6 +102,14 @@ def compile_selector(source: bytes, now_ms: Callable[[], int]) -> Selector:
     return wants
 
 
+def shown_filters(taken: Mapping[object, object]) -> dict[str, str]:
+    """Return the filters of a link as texts for operators."""
+    return {
+        str(name)[:SHOWN_MAX]: str(one.value if isinstance(one, Described) else one)[:SHOWN_MAX]
+        for name, one in taken.items()
+    }
+
+
 def _nothing(_: Fields) -> bool:
     return False
 
@@ -104,10 +118,14 @@ def _part(descriptor: object, value: object, now_ms: Callable[[], int]) -> Wants
     """Return what one filter means; None: it is not known, or not valid."""
     if not isinstance(descriptor, int | str):
         return None
-    if descriptor in _SQL and isinstance(value, str):
+    if descriptor in _SQL + _JMS and isinstance(value, str):
         try:
-            return compile_sql(value, now_ms)
-        except SqlError:
+            return compile_sql(value, now_ms, is_jms=descriptor in _JMS)
+        except SqlError as error:
+            # The protocol has no way to tell the client why.
+            log.warning(
+                "ignored a consumer's invalid SQL filter", extra={"reason": str(error)[:200]}
+            )
             return None
     section = _BY_FIELDS.get(descriptor)
     if section is None or not isinstance(value, dict) or not 0 < len(value) <= FIELDS_MAX:

@@ -9,8 +9,8 @@
 | a body of data | the body |
 | another body | its octets, with the `type` `amqp-1.0` |
 
-What AMQP 0-9-1 has no place for, such as `subject`, is kept in the header `SECTIONS`, so that
-clients of AMQP 1.0 get what was sent.
+What AMQP 0-9-1 has no place for, such as `subject`, is kept in headers whose names start with
+`SECTIONS`, so that clients of AMQP 1.0 get what was sent.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -27,11 +28,13 @@ from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
+from leveret.broker.queues.leader.annotations import COUNT_OFFSET
 
 from .addresses import exchange_address, queue_of_address
 from .errors import INVALID_FIELD, TOO_LARGE, Failure
-from .tables import OMITTED, from_table, put
+from .tables import OMITTED, from_table, put, to_table
 from .values import (
+    SERIAL,
     Array,
     Symbol,
     Timestamp,
@@ -46,6 +49,11 @@ from .values import (
 
 SECTIONS: Final = "x-amqp-1.0"
 """The header that has properties and application-properties as they came, if they need it."""
+_EXACT: Final = SECTIONS + ":"
+"""Followed by the name of an annotation that a table can't hold exactly: its encoded value."""
+_SIZES: Final = SECTIONS + "-sizes"
+"""The sizes of the data sections as an encoded array, if there are several."""
+_KEPT_FOOTER: Final = SECTIONS + "-footer"
 ENCODED: Final = "amqp-1.0"
 """`type` of a message whose body is not data."""
 
@@ -72,7 +80,6 @@ REMEMBERED_BYTES_MAX: Final = 1_024
 
 _OF_THE_BROKER: Final = frozenset(
     {
-        SECTIONS,
         "x-death",
         "x-delivery-count",
         "x-exchange",
@@ -85,6 +92,9 @@ _OF_THE_BROKER: Final = frozenset(
 _ORDERS: Final = frozenset({"CC", "BCC", "x-delay"})
 """Headers that have the broker do something: an application-property is no order."""
 _MQTT: Final = "x-mqtt-"
+_OF_MQTT: Final = "x-mqtt-publish-qos"
+"""A header of each message that was published in MQTT."""
+_IDENTIFIERS: Final = frozenset({"x-message-id", "x-correlation-id"})
 _RESPONSE_TOPIC: Final = "x-reply-to-topic"
 
 _Bare = tuple[list[object], dict[str, object]]
@@ -99,6 +109,7 @@ class Converted(NamedTuple):
     body: bytes
     to: str | None
     user_id: bytes | None
+    subject: str | None = None
 
 
 def converted(payload: bytes) -> Converted:
@@ -108,7 +119,7 @@ def converted(payload: bytes) -> Converted:
         Failure: it is malformed, or has more than other clients could be given.
     """
     body: list[bytes] = []
-    head_end, is_encoded = 0, False
+    head_end, is_encoded, footer = 0, False, b""
     for code, at, start, end in sections(payload):
         if code < _DATA:
             if body:
@@ -122,16 +133,19 @@ def converted(payload: bytes) -> Converted:
         elif code != _FOOTER or is_encoded:
             is_encoded = True
             body.append(payload[at:end])
+        else:
+            footer = payload[at:end]
     if not body:
         raise broken("a message has no body")
     if head_end > HEADER_BYTES_MAX:
         raise Failure(TOO_LARGE, f"properties and annotations are above {HEADER_BYTES_MAX} bytes")
     head = payload[:head_end]
-    make = _tail if len(head) <= REMEMBERED_BYTES_MAX else _tail.__wrapped__
-    tail, to, user_id = make(head, is_encoded)
+    sizes = b"" if is_encoded or len(body) == 1 else encode(Array(UInt(len(one)) for one in body))
+    is_small = len(head) + len(sizes) + len(footer) <= REMEMBERED_BYTES_MAX
+    tail, named = (_tail if is_small else _tail.__wrapped__)(head, is_encoded, sizes, footer)
     octets = b"".join(body)
     header = b"\0\x3c\0\0" + len(octets).to_bytes(8, "big") + tail
-    return Converted(header, octets, to, user_id)
+    return Converted(header, octets, *named)
 
 
 def sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
@@ -171,8 +185,13 @@ _BODIES: Final = frozenset({_DATA, 0x76, VALUE, _FOOTER})
 
 
 @lru_cache(maxsize=1024)
-def _tail(head: bytes, is_encoded: bool) -> tuple[bytes, str | None, bytes | None]:  # noqa: FBT001
-    """Return what is behind the size of the body, and the address and user that `head` names."""
+def _tail(
+    head: bytes,
+    is_encoded: bool,  # noqa: FBT001
+    sizes: bytes,
+    footer: bytes,
+) -> tuple[bytes, tuple[str | None, bytes | None, str | None]]:
+    """Return what follows the size of the body, and the address, user and subject in `head`."""
     found: dict[int, Any] = {}
     kept = b""
     for code, at, start, end in sections(head):
@@ -190,7 +209,7 @@ def _tail(head: bytes, is_encoded: bool) -> tuple[bytes, str | None, bytes | Non
     for name, value in found.get(_APPLICATION, {}).items():
         if not isinstance(name, str) or isinstance(value, list | dict):
             raise broken("an application-property is not a simple value with a name")
-        if name not in _ORDERS | _OF_THE_BROKER and len(name.encode()) <= _SHORT_MAX:
+        if name not in _ORDERS and not _is_reserved(name) and len(name.encode()) <= _SHORT_MAX:
             put(headers, name, value)
     _read_annotations(found.get(_ANNOTATIONS, {}), values, headers)
     if is_encoded:
@@ -199,17 +218,18 @@ def _tail(head: bytes, is_encoded: bool) -> tuple[bytes, str | None, bytes | Non
         again = _bare(Properties(**values), headers)
         if again != _canonical(found):
             headers[SECTIONS] = kept
+    headers |= {name: one for name, one in ((_SIZES, sizes), (_KEPT_FOOTER, footer)) if one}
     try:
         tail = Properties(headers=headers or None, **values).encode(0)[_SIZE_END:]
     except (TypeError, ValueError) as error:
         raise Failure(INVALID_FIELD, str(error)) from None
     if len(tail) > HEADER_BYTES_MAX:
         raise Failure(TOO_LARGE, f"properties and annotations are above {HEADER_BYTES_MAX} bytes")
-    to, user_id = given[2], given[1]
-    return (
-        tail,
+    _, user_id, to, subject = given[:4]
+    return tail, (
         to if isinstance(to, str) else None,
         user_id if isinstance(user_id, bytes) else None,
+        subject if isinstance(subject, str) else None,
     )
 
 
@@ -227,7 +247,8 @@ def _canonical(found: Mapping[int, Any]) -> bytes:
 
 def _read_header(given: list[object], values: dict[str, Any]) -> None:
     durable, priority, ttl = (*given[:3], None, None, None)[:3]
-    values["delivery_mode"] = 1 if durable is False else _DURABLE
+    if durable is not False:
+        values["delivery_mode"] = _DURABLE
     if isinstance(priority, int):
         values["priority"] = priority & 0xFF
     if isinstance(ttl, int):
@@ -274,8 +295,28 @@ def _read_annotations(
             values["type"] = str(value)
         elif name == "x-cc":
             put(headers, "CC", value)
-        elif name not in _OF_THE_BROKER:
+        elif not _is_reserved(name):
             put(headers, str(name), value)
+            exact = encode(value)
+            back = from_table(headers.get(name, OMITTED))
+            if (back is OMITTED or encode(back) != exact) and len(_EXACT + name) <= _SHORT_MAX:
+                headers[_EXACT + name] = exact
+
+
+def headers_of_annotations(given: Mapping[object, Any]) -> dict[str, fields.Value]:
+    """Return the headers for annotations that a consumer adds.
+
+    Raises:
+        Failure: a name is invalid.
+    """
+    headers: dict[str, fields.Value] = {}
+    _read_annotations(given, {}, headers)
+    # A reader mustn't publish to more queues by means of a dead letter.
+    return {name: value for name, value in headers.items() if name not in _ORDERS}
+
+
+def _is_reserved(name: str) -> bool:
+    return name in _OF_THE_BROKER or name.startswith(SECTIONS)
 
 
 # And back
@@ -287,11 +328,14 @@ def octets_of(record: bytes, *, redelivered: bool) -> bytes:
     tail = record[header_at + _SIZE_END : body_at]
     make = _head if len(tail) <= REMEMBERED_BYTES_MAX else _head.__wrapped__
     is_known = redelivered or record[1] & _DEAD > 0
-    head, is_encoded = make(record[2 : header_at - 4], tail, is_known)
+    head, is_encoded, ends, footer = make(record[2 : header_at - 4], tail, is_known)
     body = record[body_at:]
     if is_encoded and _is_sound(body, _BODIES):
         return head + body
-    return head + section(_DATA, body)
+    if ends and ends[-1] == len(body):
+        parts = (section(_DATA, body[start:end]) for start, end in pairwise(ends))
+        return b"".join((head, *parts, footer))
+    return head + section(_DATA, body) + footer
 
 
 def fields_of(record: bytes | memoryview) -> Mapping[tuple[str, str], object]:
@@ -341,17 +385,18 @@ def _is_sound(octets: bytes, codes: frozenset[int]) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool]:  # noqa: FBT001
-    """Return all sections before the body, and whether that one has its own.
+def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[int], bytes]:  # noqa: FBT001
+    """Return the sections before the body, whether it is encoded, its bounds, and the footer.
 
     is_known: somebody may have seen the message before.
     """
     properties, headers = _stored(tail)
-    count = headers.get("x-delivery-count")
+    counts = headers.get("x-delivery-count"), headers.get(COUNT_OFFSET)
+    count = sum(one for one in counts if isinstance(one, int))
     header = [
         *_header_values(properties),
         not is_known,
-        UInt(count if isinstance(count, int) and count > 0 else 0),
+        UInt(min(max(count, 0), SERIAL)),
     ]
     exchange, key = split_route(route)
     annotations: dict[object, object] = {}
@@ -360,10 +405,16 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool]:  # n
             annotations[Symbol("x-cc")] = from_table(value)
         elif name == "x-death":
             annotations[Symbol("x-opt-deaths")] = _deaths(value)
-        elif name.startswith("x-") and name.isascii() and not _is_hidden(name):
+        elif name.startswith("x-") and name.isascii() and not _is_hidden(name, headers):
             found = from_table(value)
             if found is not OMITTED:
                 annotations[Symbol(name)] = found
+    for name, value in headers.items():
+        if name.startswith(_EXACT + "x-") and name.isascii():
+            plain, exact = Symbol(name.removeprefix(_EXACT)), _decoded(value)
+            # Somebody may have changed the header since.
+            if exact is not OMITTED and to_table(exact) == headers.get(plain, OMITTED):
+                annotations[plain] = exact
     if properties.type not in {None, ENCODED}:
         annotations[Symbol("x-basic-type")] = properties.type
     annotations[Symbol("x-exchange")] = exchange
@@ -372,11 +423,31 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool]:  # n
     if not isinstance(kept, bytes) or _kept(headers) is None:
         kept = _bare(properties, headers)
     octets = section(_HEADER, header) + section(_ANNOTATIONS, annotations) + kept
-    return octets, properties.type == ENCODED
+    sizes, footer = _decoded(headers.get(_SIZES)), headers.get(_KEPT_FOOTER)
+    is_cut = isinstance(sizes, Array) and sizes and all(isinstance(one, UInt) for one in sizes)
+    return (
+        octets,
+        properties.type == ENCODED,
+        list(accumulate(sizes, initial=0)) if is_cut else [],
+        footer if isinstance(footer, bytes) and _is_sound(footer, frozenset({_FOOTER})) else b"",
+    )
 
 
-def _is_hidden(name: str) -> bool:
-    return name in {SECTIONS, _RESPONSE_TOPIC} or name.startswith(_MQTT)
+def _decoded(kept: object) -> Any:  # noqa: ANN401 - whatever AMQP has
+    """Return the value in a header, or `OMITTED`: any client can write such a header."""
+    if isinstance(kept, bytes):
+        with suppress(Failure):
+            return decode(kept)[0]
+    return OMITTED
+
+
+def _is_hidden(name: str, headers: Mapping[str, fields.Value]) -> bool:
+    """Say whether a header only stands in for something that AMQP 1.0 has a field for."""
+    if name in _IDENTIFIERS:
+        return SECTIONS in headers or _OF_MQTT in headers
+    if name == "x-delivery-count":
+        return not headers[name]
+    return name == _RESPONSE_TOPIC or name.startswith((SECTIONS, _MQTT))
 
 
 def _stored(tail: bytes) -> tuple[Properties, Mapping[str, fields.Value]]:
@@ -424,14 +495,19 @@ def _bare_values(properties: Properties, headers: Mapping[str, fields.Value]) ->
     reply_to, topic = properties.reply_to, headers.get(_RESPONSE_TOPIC)
     if isinstance(topic, str):
         reply_to = exchange_address("amq.topic", topic)
-    seconds = properties.timestamp
+    seconds, correlation = properties.timestamp, _identifier(properties.correlation_id)
+    if _OF_MQTT in headers:  # its correlation data is binary
+        if properties.correlation_id is not None:
+            correlation = properties.correlation_id.encode(errors="surrogateescape")
+        elif isinstance(long := headers.get("x-correlation-id"), bytes):
+            correlation = long
     found: list[object] = [
         _identifier(properties.message_id),
         None if properties.user_id is None else properties.user_id.encode(errors="surrogateescape"),
         None,
         None,
         reply_to,
-        _identifier(properties.correlation_id),
+        correlation,
         _symbol(properties.content_type),
         _symbol(properties.content_encoding),
         None,
@@ -454,13 +530,14 @@ def section(code: int, value: object) -> bytes:
     return b"\0\x53" + bytes((code,)) + encode(value)
 
 
-def _identifier(text: str | None) -> str | UUID | None:
+def _identifier(text: str | None) -> str | bytes | UUID | None:
     if text is not None and text.startswith("urn:uuid:"):
         try:
             return UUID(text.removeprefix("urn:uuid:"))
         except ValueError:
             pass
-    return text
+    found: str | bytes | None = from_table(text)  # binary if it is no valid text
+    return found
 
 
 def _symbol(text: str | None) -> Symbol | None:

@@ -33,8 +33,7 @@ class Composite:
                 fields.append(kind(value))
             else:
                 fields.append(value.described() if isinstance(value, Composite) else value)
-        while fields and fields[-1] is None:
-            fields.pop()
+        # Empty fields at the end could be left out, but Azure's client for Event Hubs needs them.
         return Described(ULong(self.CODE), fields)
 
     def encode(self) -> bytes:

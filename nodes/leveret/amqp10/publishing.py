@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 from leveret.amqp import events
 from leveret.amqp.delivery import encode_route
 from leveret.amqp.errors import ProtocolError
+from leveret.amqp.fields import cut_shortstr
 from leveret.broker.channels.operations.exchanges import find_exchange
 from leveret.broker.channels.publishing import no_exchange
 from leveret.broker.connections.one_channel import CHANNEL
 
-from .addresses import parse_target
+from .addresses import Route, parse_target
 from .errors import (
     PRECONDITION_FAILED,
     TOO_LARGE,
@@ -57,7 +58,8 @@ class Publishing:
             if message.is_too_large:
                 detail = f"message size exceeds maximum ({self._message_size_max} bytes)"
                 raise Failure(TOO_LARGE, detail)
-            if not message.is_aborted:
+            # A resumed transfer without a message only tells the state of one that we've forgotten.
+            if not message.is_aborted and (message.payload or not message.first.resume):
                 self._publish(link, message)
         except ProtocolError as error:
             self._host.detach(link, failure_of(error))
@@ -81,6 +83,8 @@ class Publishing:
             except Failure as error:
                 self._reject(link, message, Failure(PRECONDITION_FAILED, error.description))
                 return
+        elif not link.has_key:
+            route = Route(route.exchange, cut_shortstr(found.subject or ""))
         publishing, octets = self._host.channel.publishing, encode_route(*route)
         if not publishing.publish(
             events.Publish(CHANNEL, octets, True, False, found.header, found.body)

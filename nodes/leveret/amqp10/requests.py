@@ -59,13 +59,15 @@ class Management:
         )
         if attach.role:
             session.links[attach.handle] = Responses(session, attach.handle, attach.name)
+            session.links[attach.handle].address = ADDRESS
             answer.initial_delivery_count = 0
             self._host.say(session, answer)
         else:
             link = Requests(session, attach.handle, attach.name)
             session.links[attach.handle] = link
             answer.max_message_size = REQUEST_BYTES_MAX
-            link.credit = CREDIT
+            link.address, link.credit = ADDRESS, CREDIT
+            link.delivery_count = attach.initial_delivery_count or 0
             self._host.say(session, answer)
             self._host.out.append(session.flow(link))
 

@@ -5,18 +5,22 @@ Spec: AMQP 1.0, 2.5 and 2.6.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
+from leveret.broker.connections.descriptions import LinkDescription
+
 from .codec import frame_of
-from .errors import WINDOW, Failure
+from .errors import TOO_LARGE, WINDOW, Failure
+from .filters import SHOWN_MAX
 from .messages import octets_of
+from .outcomes import DELIVERY_TAG
 from .performatives import Begin, Flow
 from .values import SERIAL
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from leveret.amqp.delivery import Record
     from leveret.broker.queues.messages import Deliver
@@ -35,8 +39,8 @@ WINDOW_MAX: Final = 400
 """Transfers that a client may send before it hears from us."""
 _FIRST_ID: Final = 0
 
-_TRANSFER: Final = Struct(">IBBH3sBBBBIBIBB4sBBB")
-"""The frame's head, and a transfer's first six fields."""
+_TRANSFER: Final = Struct(f">IBBH3sBBBBIBIBB{DELIVERY_TAG.size}sBBB5s")
+"""The frame's head, and a transfer; Azure's client for Event Hubs needs all of its fields."""
 _TRANSFER_BYTES: Final = _TRANSFER.size
 _HEAD: Final = b"\0\x53\x14"
 
@@ -87,6 +91,23 @@ class Session:
             said.link_credit, said.available = link.credit, available
             said.drain = drained or None
         return frame_of(self.channel, said)
+
+    def describe(self) -> Iterator[LinkDescription]:
+        """Yield what operators see of the links that are attached."""
+        unsettled = Counter(link.handle for _, link in self.unsettled.values())
+        for handle, link in self.links.items():
+            if not link.is_detached:
+                yield LinkDescription(
+                    channel_number=self.channel,
+                    handle=int(handle),
+                    link_name=str(link.name)[:SHOWN_MAX],
+                    is_outgoing=isinstance(link, Outgoing),
+                    address=link.address,
+                    credit=int(link.credit),
+                    delivery_count=int(link.delivery_count),
+                    unsettled=link.unconfirmed if isinstance(link, Incoming) else unsettled[handle],
+                    filter=link.filters,
+                )
 
     # What comes
 
@@ -146,16 +167,26 @@ class Session:
         redelivered: bool,
     ) -> None:
         """Append the frames that deliver `record`, as far as the window has room."""
-        self.transfer(out, link, tag, octets_of(record, redelivered=redelivered))
+        payload = octets_of(record, redelivered=redelivered)
+        sequence = link.sequences.popleft() if link.sequences else 0
+        if link.refused or 0 < link.size_max < len(payload):
+            link.refuse(tag, len(payload))
+        else:
+            self.transfer(out, link, tag, payload, sequence)
 
     def transfer(
-        self, out: list[bytes | memoryview], link: Outgoing, tag: int, payload: bytes
+        self,
+        out: list[bytes | memoryview],
+        link: Outgoing,
+        tag: int,
+        payload: bytes,
+        sequence: int = 0,
     ) -> None:
         """Append the frames of a message, as far as the window has room."""
         delivery_id, self._next_delivery = self._next_delivery, (self._next_delivery + 1) & SERIAL
         if not link.is_settled:
             self.unsettled[delivery_id] = tag, link
-        if link.is_stream:
+        if link.acks_itself:
             link.read.append(tag)
         link.credit -= 1
         link.delivery_count = (link.delivery_count + 1) & SERIAL
@@ -165,10 +196,15 @@ class Session:
             has_more = start + size_max < len(payload)
             head = _TRANSFER.pack(
                 *(_TRANSFER_BYTES + len(part), 2, 0, self.channel, _HEAD),
-                *(0xC0, 20, 6),
+                *(0xC0, 21 + DELIVERY_TAG.size, 11),
                 *(0x70, link.handle, 0x70, delivery_id),
-                *(0xA0, 4, (tag & SERIAL).to_bytes(4, "big"), 0x43),
-                *(0x41 if link.is_settled else 0x42, 0x41 if has_more else 0x42),
+                *(
+                    0xA0,
+                    DELIVERY_TAG.size,
+                    DELIVERY_TAG.pack(tag & SERIAL, link.uid, sequence),
+                    0x43,
+                ),
+                *(0x41 if link.is_settled else 0x42, 0x41 if has_more else 0x42, b"\x40" * 5),
             )
             if self.is_held:
                 self._waiting.append((link, head + part))
@@ -203,22 +239,30 @@ class Session:
 class Link:
     """What both kinds have."""
 
-    def __init__(self, session: Session, handle: int) -> None:
+    def __init__(self, session: Session, handle: int, name: str) -> None:
+        self.name = name
+        self.address: str | None = None
+        self.filters: dict[str, str] = {}
+        """Both as operators see them."""
         self.session = session
         self.handle = handle
         self.delivery_count = 0
         self.credit = 0
         self.is_detached = False
         """By us; its client has not answered."""
+        self.temporary = ""
+        """The queue that was made for this link and ends with it, if there is one."""
 
 
 class Incoming(Link):
     """On which a client publishes."""
 
-    def __init__(self, session: Session, handle: int, route: Route | None) -> None:
-        """route: where all messages go; None: each says it itself."""
-        super().__init__(session, handle)
-        self.route = route
+    def __init__(self, session: Session, handle: int, name: str) -> None:
+        super().__init__(session, handle, name)
+        self.route: Route | None = None
+        """Where all messages go; None: each says it itself."""
+        self.has_key = True
+        """False: the subject of each message is its routing key."""
         self.unconfirmed = 0
         """Messages whose client has not heard of them."""
 
@@ -226,11 +270,23 @@ class Incoming(Link):
 class Outgoing(Link):
     """On which a client consumes."""
 
-    def __init__(self, session: Session, handle: int, tag: str) -> None:
+    def __init__(self, session: Session, handle: int, name: str, tag: str) -> None:
         """tag: of its consumer."""
-        super().__init__(session, handle)
+        super().__init__(session, handle, name)
         self.tag = tag
         self.queue = ""
+        self.uid = 0
+        """Of its queue."""
+        self.sequences: deque[int] = deque()
+        """The numbers that the next messages have in their queue."""
+        self.size_max = 0
+        """The largest message that its client takes; 0: any."""
+        self.refused: list[int] = []
+        """The delivery tags of the first message that was too large, and of all later ones."""
+        self.fail: Callable[[Failure], object] = _nothing
+        """Has the link detached for an error."""
+        self.acks_itself = False
+        """Its messages are acknowledged when they are written."""
         self.is_settled = False
         """Its client settles nothing."""
         self.is_stream = False
@@ -255,6 +311,15 @@ class Outgoing(Link):
         """How many more messages it may be sent now."""
         return 0 if self.session.is_held else self.credit
 
+    def refuse(self, tag: int, size_bytes: int) -> None:
+        """Hold back a message: it is too large for the client, or an earlier one was."""
+        if not self.refused:
+            detail = (
+                f"message size ({size_bytes} bytes) > maximum message size ({self.size_max} bytes)"
+            )
+            self.fail(Failure(TOO_LARGE, detail))
+        self.refused.append(tag)
+
     def take_credit(self, delivery_count: int | None, credit: int) -> None:
         """Take what `flow` says: so many messages from the client's own count on."""
         if delivery_count is None:
@@ -264,12 +329,7 @@ class Outgoing(Link):
 
 
 class Requests(Link):
-    """On which a client sends requests to the management node."""
-
-    def __init__(self, session: Session, handle: int, name: str) -> None:
-        """name: also that of the link for the responses."""
-        super().__init__(session, handle)
-        self.name = name
+    """On which a client sends requests to the management node; `name` pairs it with `Responses`."""
 
 
 class Responses(Outgoing):
@@ -277,9 +337,12 @@ class Responses(Outgoing):
 
     def __init__(self, session: Session, handle: int, name: str) -> None:
         """name: as of the link for the requests."""
-        super().__init__(session, handle, "")
-        self.name = name
+        super().__init__(session, handle, name, "")
         self.is_settled = True
+
+
+def _nothing(_: Failure) -> None:
+    pass
 
 
 class TransferEncoder:

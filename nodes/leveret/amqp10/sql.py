@@ -6,7 +6,7 @@ computed from a field that is missing is unknown (None), and only what is true i
 | Precedence | Operators |
 |---|---|
 | highest | `+ -` (sign), `* / %`, `+ -` |
-| | `= <> != < > <= >=`, `LIKE`, `IN`, `IS NULL` |
+| | `= <> != < > <= >=`, `LIKE`, `IN`, `BETWEEN`, `IS NULL` |
 | lowest | `NOT`, `AND`, `OR` |
 """
 
@@ -52,7 +52,7 @@ _TOKENS: Final = re.compile(
     re.VERBOSE,
 )
 _WORDS: Final = frozenset(
-    {"AND", "OR", "NOT", "LIKE", "ESCAPE", "IN", "IS", "NULL", "TRUE", "FALSE", "UTC"}
+    {"AND", "OR", "NOT", "LIKE", "ESCAPE", "IN", "BETWEEN", "IS", "NULL", "TRUE", "FALSE", "UTC"}
 )
 _SECTIONS: Final = {
     "h": "h",
@@ -62,19 +62,30 @@ _SECTIONS: Final = {
     "a": "a",
     "application_properties": "a",
 }
+_OF_JMS: Final = {
+    "JMSCorrelationID": "p.correlation_id",
+    "JMSMessageID": "p.message_id",
+    "JMSPriority": "h.priority",
+    "JMSTimestamp": "p.creation_time",
+    "JMSType": "p.subject",
+    "JMSXGroupID": "p.group_id",
+}
 
 
-def compile_sql(text: str, now_ms: Callable[[], int]) -> Callable[[Fields], bool]:
+def compile_sql(
+    text: str, now_ms: Callable[[], int], *, is_jms: bool = False
+) -> Callable[[Fields], bool]:
     """Return what says whether a message with these fields is wanted.
 
-    now_ms: what `UTC()` means.
+    now_ms: what `UTC()` means. is_jms: it is a selector of JMS.
 
     Raises:
         SqlError: `text` is no condition, or too long.
     """
     if len(text) > SQL_MAX:
         raise SqlError(f"it has more than {SQL_MAX} characters")
-    parser = _Parser(_tokens(text), now_ms)
+    tokens = _tokens(text)
+    parser = _Parser(list(map(_from_jms, tokens)) if is_jms else tokens, now_ms)
     condition = parser.condition()
     parser.end()
     return lambda fields: condition(fields) is True
@@ -93,6 +104,18 @@ def _tokens(text: str) -> list[_Token]:
         if len(found) > TOKENS_MAX:
             raise SqlError(f"it has more than {TOKENS_MAX} words and signs")
     return found
+
+
+def _from_jms(token: _Token) -> _Token:
+    """Translate a token of JMS, which has keywords in any case and its own names for fields."""
+    kind, text = token
+    if kind != "name":
+        return token
+    if text.upper() in _WORDS - {"UTC"}:
+        return _Token("word", text.upper())
+    if text not in _OF_JMS and text.startswith(("JMS", "amqp.annotation.")):
+        raise SqlError(f"the field {text} is not supported")
+    return _Token(kind, _OF_JMS.get(text, text))
 
 
 class _Parser:
@@ -169,8 +192,12 @@ class _Parser:
             found = _compared("=", left, wanted[0])
             for one in wanted[1:]:
                 found = _either(found, _compared("=", left, one))
+        elif self._take("BETWEEN"):
+            low = _compared(">=", left, self._sum())
+            self._need("AND")
+            found = _both(low, _compared("<=", left, self._sum()))
         elif is_negated:
-            raise SqlError("NOT needs LIKE or IN here")
+            raise SqlError("NOT needs LIKE, IN or BETWEEN here")
         else:
             return left
         return _negated(found) if is_negated else found

@@ -23,8 +23,8 @@ DEPTH_MAX: Final = 32
 """Values inside one another."""
 SERIAL: Final = 0xFFFFFFFF
 """Numbers that identify and count what is sent begin anew behind this one."""
-EMPTY_MAX: Final = 1_000
-"""Elements of an array that take no octets: else a few octets would mean billions of them."""
+EMPTY_MAX: Final = 32
+"""Elements of an array that take no octets: otherwise one frame could contain millions."""
 
 
 class Byte(int):

@@ -353,6 +353,10 @@ class Directory:
         """Tell `message` to `ref` in `delay_s` seconds."""
         return self._timers.after(delay_s, ref, message)
 
+    def format(self) -> int:
+        """Return the format that the cluster has agreed on."""
+        return self.catalog.model.format
+
     def selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer."""
         return self._compile_selector(source, self._wall_clock_ms)

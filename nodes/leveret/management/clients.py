@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from msgspec import convert
+from msgspec import convert, structs
 
 from leveret.node.doors.calls import Call, CallError, not_found, unless_gone
 from leveret.node.doors.http import route
@@ -42,6 +42,20 @@ async def show_connections(call: Call, vhost: str | None = None) -> object:
 async def show_connection(call: Call, name: str) -> Shown:
     """Show a connection."""
     return _connection(await _find(call, name))
+
+
+@route("GET /api/connections/{name}/sessions")
+async def show_sessions(call: Call, name: str) -> object:
+    """List the sessions of an AMQP 1.0 connection that have links, with these links."""
+    sessions: dict[int, dict[str, Any]] = {}
+    for link in (await _find(call, name)).links:
+        shown = structs.asdict(link)
+        number, is_outgoing = shown.pop("channel_number"), shown.pop("is_outgoing")
+        shown["source_address" if is_outgoing else "target_address"] = shown.pop("address")
+        empty = {"channel_number": number, "incoming_links": [], "outgoing_links": []}
+        session = sessions.setdefault(number, empty)
+        session["outgoing_links" if is_outgoing else "incoming_links"].append(shown)
+    return list(sessions.values())
 
 
 @route(

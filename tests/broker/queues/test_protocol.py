@@ -27,6 +27,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
         ("select", 1, 4, True, 10, False, False, -1, 0, None, 30, (5,), b"s"),
     ),
     (protocol.CountMatches(1, 4), ("matches", 1, 4)),
+    (protocol.Annotate(4, [5], b"t", -1), ("annotate", 4, (5,), b"t", -1)),
     (protocol.Ahead(4), ("ahead", 4)),
     (protocol.Filter(4, ["a", "b"], matches_unfiltered=True), ("filter", 4, ("a", "b"), True)),
     (

@@ -8,12 +8,21 @@ from typing import Literal
 from leveret.actors import tell
 from leveret.amqp.fields import Long, Value
 from leveret.broker.publishing.run import Origin
-from leveret.broker.queues.messages import Adjust, Attach, Credit, Detach, GiveBack, Reject, Settle
+from leveret.broker.queues.messages import (
+    Adjust,
+    Annotate,
+    Attach,
+    Credit,
+    Detach,
+    GiveBack,
+    Reject,
+    Settle,
+)
 
 from .entries import ConsumerEntry
 from .seams import Connection
 
-ToQueue = Adjust | Attach | Credit | Detach | Settle | Reject | GiveBack
+ToQueue = Adjust | Annotate | Attach | Credit | Detach | Settle | Reject | GiveBack
 
 
 def tell_queue(connection: Connection, uid: int, message: ToQueue) -> None:

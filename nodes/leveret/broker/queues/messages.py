@@ -335,6 +335,20 @@ class Reject:
         self.sequences = sequences
 
 
+class Annotate:
+    """The client adds a table of headers to messages that it returns or rejects next."""
+
+    __slots__ = ("consumer", "count_offset", "headers", "sequences")
+
+    def __init__(
+        self, consumer: LocalConsumer, sequences: Sequence[int], headers: bytes, count_offset: int
+    ) -> None:
+        self.consumer = consumer
+        self.sequences = sequences
+        self.headers = headers
+        self.count_offset = count_offset
+
+
 class GiveBack:
     """These messages return to their places; `delivered` is False if no client ever saw them."""
 

@@ -69,6 +69,15 @@ class Reject(_Said, frozen=True, tag="reject"):
     sequences: Sequence[int]
 
 
+class Annotate(_Said, frozen=True, tag="annotate"):
+    """A consumer adds to messages that it returns or rejects next; see `leader.annotations`."""
+
+    consumer: int
+    sequences: Sequence[int]
+    headers: bytes
+    count_offset: int
+
+
 class Adjust(_Said, frozen=True, tag="adjust"):
     """A consumer's prefetch changed, or its channel is at a limit of its own, or not any more."""
 
@@ -206,6 +215,7 @@ ToLeader = (
     | Credit
     | Back
     | Reject
+    | Annotate
     | Adjust
     | Claim
     | Ahead

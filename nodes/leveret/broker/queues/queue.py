@@ -30,6 +30,7 @@ from .leader.lead import Lead
 from .leader.stream_lead import StreamLead
 from .messages import (
     Adjust,
+    Annotate,
     Applied,
     AskAgain,
     Attach,
@@ -69,6 +70,7 @@ QueueMessage = (
     | Settle
     | Credit
     | Reject
+    | Annotate
     | GiveBack
     | Written
     | Adjust
@@ -210,6 +212,10 @@ class QueueActor(Actor[QueueMessage]):
                 for part in parts_of(message.sequences):
                     self._to_leader(protocol.Back(message.consumer.number, part, message.delivered))
                 self._front.show_next(message.consumer.number, message.sequences)
+            case Annotate():
+                number, headers = message.consumer.number, message.headers
+                for part in parts_of(message.sequences):
+                    self._to_leader(protocol.Annotate(number, part, headers, message.count_offset))
             case Adjust():
                 number = message.consumer.number
                 self._front.return_kept(number)

@@ -139,6 +139,9 @@ class QueueContext(Protocol):
     def destination(self, source: int, uid: int) -> Destination | None:
         """Return the queue to which messages of queue `source` may go; None if there is none."""
 
+    def format(self) -> int:
+        """Return the format that the cluster has agreed on."""
+
     def selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer; only the consumer's protocol can read it."""
 

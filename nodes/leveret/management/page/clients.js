@@ -79,11 +79,33 @@ export function Connection({ names: [, name] }) {
       ...["product", "version", "platform"].map((key) => [`Client's ${key}`, text(one.client_properties?.[key])]),
     ]} /></section>
     ${one.protocol === "stream" && html`<${StreamClients} of=${one} />`}
+    ${one.protocol === "AMQP 1-0" && html`<${Links} of=${place} />`}
     <section><h2>Channels</h2><${Answer} of=${channels}>${(rows) =>
       rows.length
         ? html`<${Table} label="Channels" columns=${CHANNELS.slice(2)} rows=${rows} keyOf=${(channel) => channel.name} />`
         : html`<p class="quiet">This connection has no open channel.</p>`
     }</${Answer}></section>`}</${Answer}>`;
+}
+
+const LINKS = [
+  { name: "Address", show: (one) => html`<${Name} of=${one.source_address ?? one.target_address ?? "(named by each message)"} />` },
+  { name: "Client", show: (one) => ("source_address" in one ? "receives" : "sends") },
+  { name: "Name", isMinor: true, show: (one) => html`<${Name} of=${one.link_name} />` },
+  { name: "Filter", show: (one) => Object.values(one.filter).join("; ") },
+  { name: "Session", isNumber: true, isMinor: true, show: (one) => one.session },
+  { name: "Credit", isNumber: true, show: (one) => number(one.credit) },
+  { name: "Unsettled", isNumber: true, show: (one) => number(one.unsettled) },
+];
+
+/** The links of an AMQP 1.0 connection. */
+function Links({ of }) {
+  const [sessions] = useLive(`${of}/sessions`);
+  return html`<section><h2>Links</h2><${Answer} of=${sessions}>${(found) => {
+    const rows = found.flatMap((one) => [...one.incoming_links, ...one.outgoing_links].map((link) => ({ ...link, session: one.channel_number })));
+    return rows.length
+      ? html`<${Table} label="Links" columns=${LINKS} rows=${rows} keyOf=${(link) => `${link.session}.${link.handle}`} />`
+      : html`<p class="quiet">This connection has no link.</p>`;
+  }}</${Answer}></section>`;
 }
 
 const CHANNELS = [

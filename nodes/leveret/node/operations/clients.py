@@ -14,7 +14,7 @@ import trio
 
 from leveret.actors import ActorStopped
 from leveret.amqp.plain import plain_table
-from leveret.broker.connections.descriptions import ConnectionDescription, Describe
+from leveret.broker.connections.descriptions import ConnectionDescription, Describe, LinkDescription
 from leveret.transport import NodeId
 
 from .cluster.naming import find_member
@@ -113,6 +113,7 @@ class ClientSeen(msgspec.Struct, frozen=True, kw_only=True):
     connection: ConnectionSeen
     channels: list[ChannelSeen]
     consumers: list[ConsumerSeen]
+    links: list[LinkDescription] = []
 
 
 class Closed(msgspec.Struct, frozen=True, kw_only=True):
@@ -189,6 +190,7 @@ def _seen(
     receiving, sending = flows.look((session.number, 0), received, sent)
     channels = described.channels if described is not None else []
     return ClientSeen(
+        links=described.links if described is not None else [],
         connection=ConnectionSeen(
             pid=pid,
             user=session.user,

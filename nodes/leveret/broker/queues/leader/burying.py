@@ -21,6 +21,8 @@ from leveret.broker.queues.messages import ForLead
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import QueueContext, QueueLog, read_record
 
+from .annotations import Annotations
+
 log = logging.getLogger(__name__)
 
 UNDER_WAY_MAX: Final = 250
@@ -46,6 +48,7 @@ class Burying:
         context: QueueContext,
         ref: Ref[ForLead],
         drop: Callable[[Sequence[int]], None],
+        annotations: Annotations,
     ) -> None:
         """Bury what dies in a queue, whose actor is `ref`; `drop` ends what is lost."""
         self._state = state
@@ -54,6 +57,7 @@ class Burying:
         self._context = context
         self._ref = ref
         self._drop = drop
+        self._annotations = annotations
         self._dead: deque[tuple[int, Reason]] = deque()
         """What is withdrawn, and is to be published."""
         self._under_way = 0
@@ -167,10 +171,11 @@ class Burying:
                 self._wait(sequence, reason)
                 continue
             if name is not None:
+                stored = read_record(self._log, location)
                 letter = DeadLetter(
                     self._state.uid,
                     sequence,
-                    bytes(read_record(self._log, location)),
+                    bytes(self._annotations.merged(self._state, sequence, stored, is_dead=True)),
                     ref=cast("Ref[ConnectionMessage]", self._ref),
                     features=features,
                     reason=reason,

@@ -25,6 +25,7 @@ from leveret.broker.queues.replicated.ranges import parts_of, to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import read_record
 
+from .annotations import Annotations
 from .burying import Burying
 from .chores import PART_MAX, AlarmClock, Chores, Returns
 from .consumer import Consumer, ConsumerKey, Delivery
@@ -33,6 +34,7 @@ from .departures import Departure
 from .dispatch import Dispatcher
 from .limits import Measuring, Sparing
 from .outlet import Outlet, read_records
+from .purging import purge
 from .read_ahead import ReadAhead
 from .single_active import RECALL_MS
 
@@ -93,8 +95,15 @@ class Lead:
         self._marking = False
         """A move of the mark is on its way through the log."""
         self._after_mark: list[Callable[[], None]] = []
+        self._annotations = Annotations(log, context)
         self._burying = Burying(
-            self._state, features, queue_log=log, context=context, ref=ref, drop=self._drop
+            self._state,
+            features,
+            queue_log=log,
+            context=context,
+            ref=ref,
+            drop=self._drop,
+            annotations=self._annotations,
         )
         if features.single_active and self._state.mark > 1:  # somebody may have been active
             self.dispatcher.single.recall_until_ms = log.now_ms() + RECALL_MS
@@ -149,6 +158,8 @@ class Lead:
         for effect in effects:
             if isinstance(effect, machine.Settled):
                 self.dispatcher.settled(effect.ranges)
+                if self._annotations.recent:
+                    self._annotations.settled(effect.ranges)
             elif isinstance(effect, machine.Marked):
                 self._marking = False
                 waiting, self._after_mark = self._after_mark, []
@@ -404,7 +415,7 @@ class Lead:
         What these are larger than stored counts as unwritten, too.
         """
         records = self._records(deliveries)
-        if self._features.counts_returns:
+        if self._features.counts_returns or self._state.notes or self._annotations.recent:
             stored = sum(delivery.location.size for delivery in deliveries)
             consumer.unwritten_bytes += sum(map(len, records)) - stored
         return (
@@ -415,6 +426,9 @@ class Lead:
 
     def _records(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
         records = read_records(self._log, deliveries)
+        if self._state.notes or self._annotations.recent:
+            merged = partial(self._annotations.merged, self._state)
+            records = list(map(merged, map(_sequence_of, deliveries), records))
         if self._features.counts_returns:
             for at, delivery in enumerate(deliveries):
                 count = self._state.returns.get(delivery.sequence, 0)
@@ -467,6 +481,8 @@ class Lead:
                 consumer = self.dispatcher.consumers.get((node, said.consumer))
                 if consumer is not None:
                     self._chores.do(partial(self._reject, consumer), said.sequences)
+            case protocol.Annotate():
+                self._chores.do(partial(self._annotate, node, said), said.sequences)
             case protocol.Claim():
                 self._claims.setdefault((node, said.consumer), []).extend(said.sequences)
             case protocol.Adjust():
@@ -515,8 +531,8 @@ class Lead:
             case protocol.Purge():
                 self._freshen()
                 self._dispatch_first()
-                purge = partial(self._purge, node, said.request)
-                self._returns.then(partial(self._once_back, purge))
+                do = partial(self._purge, node, said.request)
+                self._returns.then(partial(self._once_back, do))
 
     def _once_back(self, do: Callable[[], None]) -> None:
         """Do something as soon as nothing is read ahead."""
@@ -618,29 +634,24 @@ class Lead:
             self._outlet.reply(key[0], request, protocol.Empty())
 
     def _purge(self, node: int, request: int) -> None:
-        """End what is ready now, and answer when the log has all of it."""
-        counts: list[int] = []
+        def drop(sequences: Sequence[int]) -> None:
+            self.departure(sequences).report("purged")
+            self._drop(sequences)
 
-        def end(sequences: Sequence[int]) -> None:
-            ready = self.dispatcher.ready_among(sequences)
-            if ready:
-                self.dispatcher.withdraw(ready)
-                counts.append(len(ready))
-                self.departure(ready).report("purged")
-                self._drop(ready)
+        purge(
+            self.dispatcher,
+            self._chores,
+            drop=drop,
+            after_log=partial(self._log.submit, machine.settle(self.uid, ())),
+            answer=lambda count: self._outlet.reply(node, request, protocol.Purged(count)),
+        )
 
-        def ended() -> None:
-            if counts:  # behind the last part
-                self._log.submit(machine.settle(self.uid, ()), answer)
-            else:
-                answer(None)
-
-        def answer(_: object) -> None:
-            self._outlet.reply(node, request, protocol.Purged(sum(counts)))
-
-        returned, fresh = self.dispatcher.ready_parts()
-        self._chores.do(end, returned)
-        self._chores.do(end, fresh, ended)
+    def _annotate(self, node: int, said: protocol.Annotate, sequences: Iterable[int]) -> None:
+        consumer = self.dispatcher.consumers.get((node, said.consumer))
+        offset = said.count_offset if self._features.counts_returns else None
+        if consumer is not None:
+            held = [sequence for sequence in sequences if sequence in consumer.held]
+            self._annotations.add(self._state, held, said.headers, offset)
 
     def _reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         self._end(self.dispatcher.take_back(consumer, sequences, returns=False), "rejected")

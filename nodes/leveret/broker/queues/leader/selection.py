@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.broker.queues.seams import Selector
 
-SEARCH_BYTES: Final = 256 << 10
-"""How much all selections of a queue test before other actors get a turn: about 5 ms of work."""
+SEARCH_BYTES: Final = 128 << 10
+"""How much all selections of a queue test before other actors get a turn: about 3 ms of work."""
 MESSAGE_BYTES: Final = 1_024
 """What a message counts in addition to its size."""
 SELECTOR_BYTES: Final = 256

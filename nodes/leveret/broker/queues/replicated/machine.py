@@ -34,6 +34,7 @@ publishers, origins)``                is a stream
 destination, lives, limit)``          lives that they have there, until it is full
 ``(MEASURE, uid, first, sizes)``      these are the sizes of the bodies of messages from `first`
                                       on, where they are not known
+``(ANNOTATE, uid, [[sequence, note]])`` replace the notes of these messages; needs format 4
 ====================================  =====================================================
 
 The commands of the stream protocol are in `stream_commands`.
@@ -46,7 +47,7 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, compress
 from operator import ne
 from typing import Any, Final
@@ -66,8 +67,8 @@ Way = tuple[int, list[int]]
 """The uid of a queue, and the bounds of the ranges of messages that go there."""
 
 VERSION: Final = 6
-"""Of a snapshot; older ones differ in what they leave out: 5 knew no stream protocol, 4 no streams,
-3 no pauses and holds, 2 no lives, 1 no publishers."""
+"""Of a snapshot; older ones differ in what they leave out: 5 knew no stream protocol and no
+notes, 4 no streams, 3 no pauses and holds, 2 no lives, 1 no publishers."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -84,6 +85,8 @@ CANCEL: Final = 12
 ENQUEUE_STREAM: Final = 13
 MOVE: Final = 14
 MEASURE: Final = 15
+ANNOTATE: Final = 32
+ANNOTATE_FORMAT: Final = 4
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -259,6 +262,11 @@ def returned(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = Non
     """
     wait = () if retry is None else (retry.min_ms, retry.max_ms)
     return _headed((RETURNED, uid, [bound for pair in ranges for bound in pair], *wait))
+
+
+def annotate(uid: int, notes: Mapping[int, bytes]) -> bytes:
+    """Return the command that replaces the notes of messages."""
+    return _headed((ANNOTATE, uid, list(notes.items())))
 
 
 def spare(uid: int, count: int, body_bytes: int) -> bytes:
@@ -440,6 +448,12 @@ class ShardMachine:
                 del self.dropped[old]
             self.dropped[uid] = stamp_ms
             return OK if queue is None else queue.live
+        if operation == ANNOTATE:
+            queue = self.queues.get(uid)
+            if queue is None:
+                return GONE
+            queue.notes.update(pair for pair in head[2] if queue.lives(pair[0]))
+            return OK
         if operation in stream_commands.OPERATIONS:
             if uid in self.dropped:
                 return GONE
@@ -530,7 +544,7 @@ class ShardMachine:
         """Return the whole state; equal states give equal bytes."""
         queues = self.queues.values()
         version = 1
-        if any(queue.stream is not None for queue in queues):
+        if any(queue.stream is not None or queue.notes for queue in queues):
             version = VERSION
         elif any(queue.arrivals is not None for queue in queues):
             version = 5

@@ -155,6 +155,7 @@ class QueueState:
         "mark",
         "moves",
         "next",
+        "notes",
         "publishers",
         "returns",
         "size_bytes",
@@ -183,6 +184,8 @@ class QueueState:
         """Bytes of the live messages' bodies, as far as they are counted."""
         self.returns: dict[int, int] = {}
         """How often live messages came back from consumers, where that is counted."""
+        self.notes: dict[int, bytes] = {}
+        """What consumers have added to live messages; see `leader.annotations`."""
         self.spared = 0
         """Live messages that do not count for the queue's limit: consumers hold them."""
         self.spared_bytes = 0
@@ -311,6 +314,10 @@ class QueueState:
             for low, high in killed:
                 for sequence in self.returns.keys() & range(low, high + 1):
                     del self.returns[sequence]
+        if self.notes:
+            for low, high in killed:
+                for sequence in self.notes.keys() & range(low, high + 1):
+                    del self.notes[sequence]
         if self.arrivals is not None and killed:
             self.arrivals.forget_before(self.first)
         return killed
@@ -540,17 +547,20 @@ class QueueState:
             more.append(self.arrivals.to_wire())
         if self.stream is not None:
             more.append(self.stream.to_wire())
-        if self.publishers is not None or more:
+        if self.publishers is not None or more or self.notes:
             wire.append(None if self.publishers is None else self.publishers.to_wire())
         if more:
             wire.append(more)
+        if self.notes:
+            wire += [sorted(self.notes.items())] if more else [None, sorted(self.notes.items())]
         return wire
 
     @classmethod
     def from_wire(cls, wire: Sequence[object]) -> QueueState:
         """Rebuild the state that `to_wire` gave."""
-        uid, next_sequence, mark, chunks, publishers, more = (*wire, None, None)[:6]
+        uid, next_sequence, mark, chunks, publishers, more, notes = (*wire, None, None, None)[:7]
         state = cls(cast("int", uid))
+        state.notes = dict(cast("Sequence[tuple[int, bytes]]", notes or ()))
         if publishers is not None:
             state.publishers = Publishers.from_wire(cast("Sequence[PublisherWire]", publishers))
         state.next = cast("int", next_sequence)
