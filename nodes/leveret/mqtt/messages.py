@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
+from urllib.parse import unquote
 
 from leveret.amqp import properties as amqp
 from leveret.amqp.editing import HEADER_BYTES_MAX
@@ -44,6 +45,8 @@ _SIZE_AT: Final = 4
 _SIZE_END: Final = 12
 _EMPTY: Final[Properties] = {}
 _SHORT_MAX: Final = 255
+_TOPIC_ADDRESS: Final = "/exchanges/amq.topic/"
+"""How clients of AMQP 1.0 name a topic."""
 
 
 def header_of(
@@ -182,9 +185,13 @@ def _facts_of(tail: bytes) -> Facts:
         qos = 1 if properties.delivery_mode == 2 else 0
     retain, publisher = headers.get(RETAIN), headers.get(PUBLISHER)
     found: Properties = {}
-    if properties.content_type:
+    if properties.type == "amqp-1.0":  # the body is encoded in AMQP 1.0
+        found[Property.CONTENT_TYPE] = "message/vnd.rabbitmq.amqp"
+    elif properties.content_type:
         found[Property.CONTENT_TYPE] = _clean(properties.content_type)
     correlation = headers.get(CORRELATION)
+    if isinstance(correlation, str):
+        correlation = correlation.encode("utf-8", "surrogateescape")
     if properties.correlation_id is not None:
         found[Property.CORRELATION_DATA] = properties.correlation_id.encode(
             "utf-8", "surrogateescape"
@@ -192,6 +199,8 @@ def _facts_of(tail: bytes) -> Facts:
     elif isinstance(correlation, bytes) and len(correlation) <= OCTETS_MAX:
         found[Property.CORRELATION_DATA] = correlation
     topic = headers.get(RESPONSE_TOPIC)
+    if topic is None and (reply_to := properties.reply_to or "").startswith(_TOPIC_ADDRESS):
+        topic = unquote(reply_to.removeprefix(_TOPIC_ADDRESS)) or None
     if isinstance(topic, str) and _fits(topic):
         whole = headers.get(WHOLE_RESPONSE_TOPIC, topic_of_key(topic))
         found[Property.RESPONSE_TOPIC] = _clean(str(whole))
@@ -201,14 +210,14 @@ def _facts_of(tail: bytes) -> Facts:
     if properties.expiration is not None and properties.expiration.isdecimal():
         left_s = int(properties.expiration) // 1000
         found[Property.MESSAGE_EXPIRY] = min(left_s, EXPIRY_S_MAX)
-        if properties.timestamp:
+        if properties.timestamp and QOS in headers:  # other publishers may set any time
             expires_s = properties.timestamp + left_s
     users = [
-        (_clean(name), _clean(str(one)))
+        (_clean(name), _clean(text))
         for name, value in headers.items()
         if not name.startswith(_TAKEN)
         for one in (value if isinstance(value, list) else [value])
-        if isinstance(one, str | int | float) and _fits(str(one))
+        if (text := _text_of(one)) is not None and _fits(text)
     ]
     if users:
         found[Property.USER] = users
@@ -219,6 +228,20 @@ def _facts_of(tail: bytes) -> Facts:
         publisher if isinstance(publisher, str) else "",
         expires_s,
     )
+
+
+def _text_of(value: Value) -> str | None:
+    """Return a header's value as a user property; None if it has no form as a text."""
+    match value:
+        case None:
+            return ""
+        case bool():
+            return "true" if value else "false"
+        case int():
+            return str(int(value))
+        case float():
+            return str(float(value))
+    return value if isinstance(value, str) else None
 
 
 def _fits(text: str) -> bool:
