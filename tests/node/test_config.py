@@ -33,6 +33,13 @@ def test_without_any_source_every_value_is_its_default(tmp_path: Path) -> None:
     assert all(config.origin(name) == "default" for name in SETTINGS)
 
 
+def test_the_settings_for_tracing_are_read(tmp_path: Path) -> None:
+    url = "http://127.0.0.1:4318"
+
+    assert load(tmp_path, LEVERET_TRACING_OTLP_URL=f" {url} ").tracing.otlp_url == url
+    assert "expected a URL" in problems(tmp_path, LEVERET_TRACING_OTLP_URL="collector:4318")[0]
+
+
 def test_every_default_satisfies_its_own_range_and_reads_back_what_it_shows() -> None:
     for described in SETTINGS.values():
         shown = described.kind.show(described.default)

@@ -123,6 +123,37 @@ async def test_one_trace_goes_through_broker_processor_consumer_and_task(program
     }
 
 
+async def test_a_workflow_its_child_and_their_steps_stay_in_the_trace(program, autojump_clock):
+    tracer, ended = program
+    app = App("shop", backend="rpc://", set_as_current=False)
+
+    @app.task(name="ship", shared=False)
+    async def ship(): ...
+
+    @app.workflow(name="deliver")
+    async def deliver(flow):
+        await flow.call(ship)
+
+    @app.workflow(name="order")
+    async def order(flow):
+        await flow.sleep(3_600)  # it leaves the worker's memory meanwhile
+        await flow.call(deliver)
+
+    async with managed() as here, worker(app, here.cluster.url):
+        with tracer.start_as_current_span("POST /orders"):
+            run = await order.send()
+        await run
+
+    names = {span.context.span_id: span.name for span in ended()}
+    assert {span.name: span.parent and names[span.parent.span_id] for span in ended()} == {
+        "POST /orders": None,
+        "step/deliver": "POST /orders",
+        "step/ship": "step/deliver",
+        "apply_async/ship": "step/ship",
+        "run/ship": "apply_async/ship",
+    }
+
+
 async def test_the_node_exports_sampled_messages_again_after_a_collector_failed(
     monkeypatch, caplog
 ):

@@ -148,10 +148,29 @@ async def test_a_workflow_shows_its_steps_and_a_step_its_workflow(autojump_clock
         [called] = [step for step in steps if step["kind"] == "called"]
         of_step = await timeline(here.api, called["id"])
 
-    assert steps[0]["text"] == "The workflow was started"
-    assert called["text"] == "Called the task notify"
-    assert ("SUCCESS", False) in {(step["state"], step["is_child"]) for step in steps}
+    assert [(step["text"], step["is_child"]) for step in steps] == [
+        ("The workflow order was started", False),
+        ("Called the task notify", True),
+        ("The step succeeded", True),
+        ("The workflow order succeeded", False),
+    ]
+    assert of_step["summary"] == "The step succeeded."
     assert of_step["steps"][0]["parent_id"] == run.id
+
+
+async def test_the_failure_of_a_workflows_task_names_its_exception(autojump_clock) -> None:
+    app = shop()
+
+    @app.workflow(name="pay")
+    async def pay(flow):
+        await flow.call(app.tasks["charge"], SECRET)
+
+    async with managed() as here, worker(app, here.cluster.url):
+        run = await pay.send()
+        await trio.sleep(10)
+        found = await texts(here.api, run.id)
+
+    assert found[-2:] == ["The step failed with KeyError", "The workflow pay failed"]
 
 
 async def test_a_policy_traces_other_messages_while_it_is_set(autojump_clock) -> None:

@@ -110,6 +110,34 @@ def sent(exchange: str, routing_key: str, properties: Properties | None) -> Prop
     return traced
 
 
+def traceparent() -> str:
+    """Return the header for the span that is running; empty if there is none.
+
+    Example:
+        >>> traceparent()
+        ''
+    """
+    headers: Table = {}
+    inject(headers)
+    return str(headers.get("traceparent", ""))
+
+
+@contextmanager
+def continued(parent: str, name: str) -> Generator[None]:
+    """A block in the trace that `traceparent` returned, in a span if spans are on.
+
+    Example:
+        >>> with continued(traceparent(), "step"):
+        ...     pass
+    """
+    with extracted({"traceparent": parent}):
+        if tracer is None:
+            yield
+        else:
+            with tracer.start_as_current_span(name):
+                yield
+
+
 @contextmanager
 def processing(message: BaseMessage, queue: str) -> Generator[None]:
     """A block that handles a message of `queue`, in the trace of its publisher.

@@ -66,7 +66,7 @@ FAILURE: Final = "FAILURE"
 SUCCESS: Final = "SUCCESS"
 LISTED: Final = (IS_PAUSED, FAILURE, SUCCESS)
 
-_TEXTS: Final = ("run", "place", "name", "step", "epoch")
+_TEXTS: Final = ("run", "place", "name", "step", "epoch", "traceparent")
 _NUMBERS: Final = ("at_ms", "after", "due_ms", "tries")
 
 
@@ -86,6 +86,8 @@ class Record:
     """The kind of step: function, task, workflow, sleep, signal or answer."""
     epoch: str = ""
     """Changes with each restart and retry of the run, so that late records are ignored."""
+    traceparent: str = ""
+    """In a start: the OpenTelemetry span in which the run was started."""
     after: int = 0
     """The number of the record that led to this step."""
     due_ms: int = 0

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import Properties
 from leveret.client import tracing as messages
+from leveret.histories.records import PREFIX as WORKFLOWS
 
 from . import signals, states
 from .current import running
@@ -113,7 +114,7 @@ def instrument(provider: trace.TracerProvider | None = None) -> None:
     provider: None stands for the global one.
     """
     messages.instrument(provider)
-    messages.ignored.update((STREAM, REPLIES, EVENTS, "workflow."))
+    messages.ignored.update((STREAM, REPLIES, EVENTS, WORKFLOWS))
     spans = _Spans(trace.get_tracer("leveret.tasks", tracer_provider=provider))
     for signal, handler in (
         (signals.before_task_publish, spans.called),

@@ -22,7 +22,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 from leveret.amqp.properties import CONTENT_ENCODING, CONTENT_TYPE, HEADER_MIN, HEADERS, Properties
 
-ALWAYS: Final = (b"taskS", b"\x0ax-workflowS")
+ALWAYS: Final = (b"taskS", b"\x05at_msl")
 """A content header contains one of these if its message is a task, a result or a workflow's."""
 OUTCOMES: Final = "amq.rabbitmq.reply-to.trace"
 """The routing key with which workers report failures of tasks whose results nobody stores."""
@@ -35,6 +35,8 @@ SAMPLES: Final = 1 << 32
 
 _TASK: Final = b"\x04taskS"
 _RESULT: Final = b"\x09told-taskS"
+_FAILED_STEPS: Final = (b"\x06failed", b"\x05tried")
+"""The types of the records in which a workflow gets the failure of a task."""
 _ID: Final = b"\x02idS\0\0\0"
 _ARGUMENTS: Final = b"argsreprS"  # also the end of `kwargsrepr`
 _STATE: Final = re.compile(rb"status[^A-Z]{1,12}([A-Z][A-Z_]{1,31})")
@@ -63,7 +65,7 @@ def full_mark(record: Octets) -> bytes:
         stop = min(start + int.from_bytes(header[start - 4 : start]), len(header))
         header = header[:start] + bytes(max(stop - start, 0)) + header[stop:]
         at = header.find(_ARGUMENTS, stop)
-    if _RESULT not in header:
+    if _RESULT not in header and not (ALWAYS[1] in header and header.endswith(_FAILED_STEPS)):
         return header
     found = _STATE.search(record, body_at, body_at + 400)
     state = b"" if found is None else found[1]
@@ -131,6 +133,7 @@ class Marked(NamedTuple):
     message_id: str = ""
     correlation_id: str = ""
     reply_to: str = ""
+    type: str = ""
     headers: dict[str, Value] = {}  # noqa: RUF012 - nobody changes it
     state: str | None = None
     """Of a result, such as `SUCCESS` or `FAILURE KeyError`; None for other messages."""
@@ -151,7 +154,7 @@ def read_mark(mark: bytes) -> Marked:
         state = _text(words)
     try:
         edited, properties = EditedHeader(mark), Properties.decode(mark)
-        ids = properties.message_id, properties.correlation_id, properties.reply_to
+        ids = properties.message_id, properties.correlation_id, properties.reply_to, properties.type
     except AmqpError:
         return Marked(state=state)
     headers = {name: edited.get(name) for name in edited.names if not name.endswith("argsrepr")}
@@ -160,10 +163,10 @@ def read_mark(mark: bytes) -> Marked:
         # A result is addressed to its task, and then to the process that called it.
         addressed = headers.get("x-stream-filter-value")
         task_id = addressed[0] if isinstance(addressed, list) and addressed else ids[1]
-    task, message, correlation, reply_to = (
+    task, message, correlation, reply_to, kind = (
         _text(one) if isinstance(one, str) else "" for one in (task_id, *ids)
     )
-    return Marked(task, message, correlation, reply_to, headers, state)
+    return Marked(task, message, correlation, reply_to, kind, headers, state)
 
 
 def _text(value: str | bytes | float) -> str:

@@ -65,6 +65,7 @@ function Watched({ vhost, state, text, go }) {
         ${all.tasks.length
           ? all.tasks.map((one) => html`<${Task} key=${one.id} of=${one} place=${place} queues=${all.queues} />`)
           : html`<p class="quiet">${total ? "No task matches the filter." : "There are no tasks yet. Workers report each task if they were started with -E, or when you press the button above."}</p>`}
+        ${text && !all.tasks.length && html`<p>If this is an ID, <${TraceLink} of=${text.trim()}>look for its timeline</${TraceLink}>, which goes further back.</p>`}
         ${all.tasks.some((one) => one.args == null) && html`<p class="quiet">Arguments are only stored if the setting <code>result_extended</code> is on.</p>`}
         ${all.found > all.tasks.length && html`<p class="quiet">The list shows the latest ${number(all.tasks.length)} of ${number(all.found)} tasks.</p>`}
       </section>`;

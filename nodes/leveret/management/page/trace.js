@@ -63,7 +63,8 @@ function Step({ of, first, isNamed }) {
     <div>${of.text}
       <div class="quiet">
         ${isNamed && of.id && html`<${TraceLink} of=${of.id} /> · `}
-        ${of.queue && html`<${Link} to=${["queues", of.vhost, of.queue]} name=${of.queue} /> · `}
+        ${of.kind === "workflow" && html`<${Link} to=${["workflows", of.vhost, of.task, of.id]}>All steps of this run</${Link}> · `}
+        ${of.queue && of.kind !== "workflow" && html`<${Link} to=${["queues", of.vhost, of.queue]} name=${of.queue} /> · `}
         ${of.kind === "unroutable" && html`<${Link} to=${["exchanges", of.vhost, of.exchange]}>Test the route</${Link}> · `}
         ${[of.user, of.client, of.node].filter(Boolean).join(" · ")}
       </div>

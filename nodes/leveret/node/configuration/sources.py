@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from leveret.node.configuration.text_files import problem_with
 from leveret.transport.identity import Address
@@ -21,19 +21,7 @@ from leveret.transport.security import others_may_read
 from .sections import (
     SECTIONS,
     SETTINGS,
-    AmqpSection,
-    ConsensusSection,
-    LimitsSection,
-    LoggingSection,
-    ManagementSection,
-    MqttSection,
     NodeConfig,
-    NodeSection,
-    PeersSection,
-    ProcessorsSection,
-    StompSection,
-    StorageSection,
-    StreamSection,
     environment_name,
     is_any,
 )
@@ -150,21 +138,10 @@ class _Found:
         return self.origins.get(name, "default")
 
     def build(self) -> NodeConfig:
-        return NodeConfig(
-            node=self._section(NodeSection, "node"),
-            amqp=self._section(AmqpSection, "amqp"),
-            mqtt=self._section(MqttSection, "mqtt"),
-            stomp=self._section(StompSection, "stomp"),
-            stream=self._section(StreamSection, "stream"),
-            processors=self._section(ProcessorsSection, "processors"),
-            management=self._section(ManagementSection, "management"),
-            peers=self._section(PeersSection, "peers"),
-            storage=self._section(StorageSection, "storage"),
-            consensus=self._section(ConsensusSection, "consensus"),
-            limits=self._section(LimitsSection, "limits"),
-            logging=self._section(LoggingSection, "logging"),
-            origins=self.origins,
-        )
+        sections: dict[str, Any] = {
+            name: self._section(kind, name) for name, kind in SECTIONS.items()
+        }
+        return NodeConfig(**sections, origins=self.origins)
 
     def _section(self, kind: type[S], section: str) -> S:
         keys = (key for key, _ in settings_of(kind))

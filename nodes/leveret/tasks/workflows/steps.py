@@ -19,6 +19,7 @@ from leveret.client import (
     MessageTooLarge,
     PreconditionFailed,
 )
+from leveret.client.tracing import continued, traceparent
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import message, states
@@ -118,8 +119,13 @@ class Steps:
         return None if step.is_sent else self._set_timer
 
     async def _do(self, action: Action, step: Step) -> None:
+        start = self._history.start
         try:
-            await action(step)
+            if start is not None and start.traceparent and action in (self._run, self._send):
+                with continued(start.traceparent, f"step/{step.name}"):
+                    await action(step)
+            else:
+                await action(step)
         except ClientError as error:
             self.reader.error = error
         finally:
@@ -211,7 +217,7 @@ class Steps:
                     outgoing.properties.headers[message.AGAIN] = True
             else:
                 child = records.history(step.name, key)
-                start = Record(records.START, key, reply_to=run)
+                start = Record(records.START, key, reply_to=run, traceparent=traceparent())
                 messages.with_value(start, [call.args, call.keywords], self._conf.task_serializer)
                 (await declare(self.reader.channel, messages.declared(child))).forget()
                 outgoing = messages.to_run(start, child)

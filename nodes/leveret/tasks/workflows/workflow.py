@@ -10,6 +10,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
 from leveret.client import NotFound
 from leveret.client.errors import is_passing
+from leveret.client.tracing import traceparent
 from leveret.histories import records
 from leveret.histories.history import History
 from leveret.histories.records import Record
@@ -120,7 +121,9 @@ class Workflow(Definition, Generic[P, T]):
     def _start(self, id_: str | int, args: Any, kwargs: Any) -> tuple[Run[T], Batch]:
         self.check(args, kwargs)
         run = self.run(id_)
-        start = Record(records.START, new_id(), reply_to=self.app.reply_to())
+        start = Record(
+            records.START, new_id(), reply_to=self.app.reply_to(), traceparent=traceparent()
+        )
         batch = run._batch(
             messages.with_value(start, [args, kwargs], self.app.conf.task_serializer)
         )

@@ -66,6 +66,10 @@ async def diagnose_queue(parts: NodeParts, vhost: str, queue: str) -> Diagnosis:
     told, _ = await ask_each(parts, diagnose_here, within_s=6, uid=found.uid)
     causes = [*_alarms(parts), *(one for node in sorted(told) for one in told[node].causes)]
     rates = next((one.rates for one in told.values() if one.rates is not None), None)
+    leader = parts.replicas.groups[found.shard].leader if found.shard else found.home
+    if leader not in told and leader in parts.admin.others:
+        summary = "The queue's leader didn't answer. It runs an older version, or is overloaded."
+        return Diagnosis(causes=causes, summary=summary)
     if rates is None:
         text = "The queue has no leader that answers, so it neither stores nor delivers messages."
         causes.insert(0, Cause("no_leader", text, "Start the nodes that are down."))

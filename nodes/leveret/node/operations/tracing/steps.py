@@ -10,6 +10,7 @@ import msgspec
 
 from leveret.broker.tracing.archive import Group
 from leveret.broker.tracing.marks import OUTCOMES, Marked
+from leveret.histories import records
 
 _REASONS: Final = {
     "rejected": "a consumer rejected it",
@@ -27,12 +28,16 @@ _STATES: Final = {
 }
 _FINAL: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED"})
 _WORKFLOW: Final = {
-    "start": "The workflow was started",
-    "signal": "The workflow got a signal",
-    "cancel": "The workflow was cancelled",
-    "paused": "The workflow was paused",
-    "ended": "The workflow ended",
+    records.START: "was started",
+    records.SIGNAL: "got a signal",
+    records.CANCEL: "was asked to cancel",
+    records.RESTART: "restarted",
+    records.PAUSED: "was paused",
+    records.RESUMED: "was resumed",
+    records.ENDED: "ended",
 }
+_OUTCOMES: Final = {records.DONE: "SUCCESS", records.FAILED: "FAILURE", records.TRIED: "RETRY"}
+"""The records in which a workflow hears from a task or a child workflow."""
 _RANKS: Final = {"published": 0, "delivered": 1, "redelivered": 1, "state": 2, "called": 2}
 """What comes first if two nodes record something in the same millisecond."""
 
@@ -68,39 +73,55 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 def parent_of(marked: Marked) -> str:
     """Return the id of the task or workflow that called a task; empty if none did."""
-    return marked.text("parent_id") or (_run_of(marked.reply_to) if marked.task_id else "")
+    is_call = marked.task_id or marked.type == records.START
+    return marked.text("parent_id") or (run_of(marked.reply_to) if is_call else "")
 
 
-def _run_of(history: str) -> str:
-    return history.partition("/")[2] if history.startswith("workflow.") else ""
+def run_of(queue: str) -> str:
+    """Return the id of the workflow's run whose history a queue holds; empty for other queues."""
+    return records.split(queue)[1] if records.is_history(queue) else ""
+
+
+def is_outcome(marked: Marked) -> bool:
+    """Whether a record in a workflow's history is the result of a task or a child workflow."""
+    return marked.type in _OUTCOMES and bool(marked.correlation_id) and not marked.text("place")
 
 
 def is_about(marked: Marked, values: Collection[str]) -> bool:
     """Whether one of a message's ids, or the value of one of its headers, is among `values`."""
     own = marked.task_id, marked.message_id, marked.correlation_id
     others = (marked.text(name) for name in marked.headers if name not in {"parent_id", "root_id"})
-    return any(one in values for one in (*own, *others, _run_of(marked.text("x-workflow-run"))))
+    return any(one in values for one in (*own, *others))
 
 
 def step_of(group: Group, marked: Marked, node: str, *, is_child: bool) -> Step | None:
     """Return an event as a step; None if it would only be noise in a timeline."""
     kind: str = group.kind
-    state = ""
-    workflow = marked.text("x-workflow")
-    if workflow and kind == "published":
-        if workflow not in _WORKFLOW or group.queue != marked.text("x-workflow-run"):
+    state, id_ = "", marked.task_id or marked.message_id or marked.correlation_id
+    task = marked.text("task") or marked.text("told-task")
+    if group.queue.startswith(records.PREFIX) and "at_ms" in marked.headers:
+        # The workflow's own page has its whole history.
+        if kind != "published" or not records.is_history(group.queue):
             return None
-        kind, text = "workflow", _WORKFLOW[workflow]
+        if is_outcome(marked):
+            kind, state, id_ = "state", _OUTCOMES[marked.type], marked.correlation_id
+            text = _state_text("The step", marked, state)
+        elif marked.type in _WORKFLOW:
+            task, id_ = records.split(group.queue)
+            state = marked.text("name") if marked.type == records.ENDED else ""
+            kind, words = "workflow", _STATES.get(state) or _WORKFLOW[marked.type]
+            text = f"The workflow {task} {words}"
+        else:
+            return None
     elif marked.state is not None and (kind == "published" or OUTCOMES in group.details):
-        kind, (state, _, exception) = "state", marked.state.partition(" ")
-        text = _state_text(marked, state, exception)
-    elif workflow or (marked.state is not None and kind not in {"refused", "unroutable"}):
+        kind, state = "state", marked.state.partition(" ")[0]
+        text = _state_text(f"The task {task}", marked, state)
+    elif marked.state is not None and kind not in {"refused", "unroutable"}:
         return None
     elif is_child and kind == "published" and not _attempt(marked) and group.client:
-        kind, text = "called", f"Called the task {marked.text('task')}"
+        kind, text = "called", f"Called the task {task}"
     else:
         text = _text(group, marked)
-    run = _run_of(marked.text("x-workflow-run"))
     return Step(
         at_ms=group.at_ms,
         kind=kind,
@@ -111,8 +132,8 @@ def step_of(group: Group, marked: Marked, node: str, *, is_child: bool) -> Step 
         node=node,
         user=group.user,
         client=group.client,
-        id=marked.task_id or run or marked.message_id or marked.correlation_id,
-        task=marked.text("task") or marked.text("told-task"),
+        id=id_,
+        task=task,
         state=state,
         parent_id=parent_of(marked),
         is_child=is_child,
@@ -124,9 +145,10 @@ def _attempt(marked: Marked) -> int:
     return int(retries) if marked.task_id and isinstance(retries, int) else 0
 
 
-def _state_text(marked: Marked, state: str, exception: str) -> str:
+def _state_text(subject: str, marked: Marked, state: str) -> str:
+    exception = (marked.state or "").partition(" ")[2]
     words = _STATES.get(state, f"reported the state {state or 'that it has'}")
-    text = f"The task {marked.text('told-task')} {words}"
+    text = f"{subject} {words}"
     if exception not in {"", "Retry"}:
         text += f" with {exception}" if state == "FAILURE" else f" ({exception})"
     if worker := marked.text("told-worker"):
@@ -213,7 +235,7 @@ def summary(steps: Sequence[Step]) -> str:
     for step in reversed(own):
         if step.id == last.id and step.state in _FINAL:
             return f"{step.text}."
-        if step.kind in {"published", "moved"}:
+        if step.kind in {"published", "moved", "workflow"}:
             break  # it may run again
     if last.kind in {"published", "requeued", "returned", "timed_out"}:
         what = "a dead letter" if last.text.startswith("Arrived") else "waiting"

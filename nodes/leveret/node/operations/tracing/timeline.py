@@ -19,7 +19,7 @@ from leveret.node.operations.operation import operation
 from leveret.node.operations.parts import NodeParts
 from leveret.node.operations.rights import InVirtualHosts, has_tag
 
-from .steps import Step, in_order, is_about, parent_of, step_of, summary
+from .steps import Step, in_order, is_about, is_outcome, parent_of, run_of, step_of, summary
 
 STEPS_MAX: Final = 500
 """If there are more steps, a timeline has the newest ones."""
@@ -203,12 +203,13 @@ def _steps(
     node = parts.catalog.model.node(key.node)
     name = f"node {key.node}" if node is None else node.name
     for group in groups_in(octets):
+        is_history = run_of(group.queue) in values
         for position, mark in enumerate(group.marks):
-            if not any(map(mark.__contains__, needles)):
+            if not is_history and not any(map(mark.__contains__, needles)):
                 continue
             marked = read_mark(mark)
-            is_own = is_about(marked, values)
-            if is_own or (finds_children and parent_of(marked) in values):
+            is_own = is_about(marked, values) or (is_history and not is_outcome(marked))
+            if is_own or (finds_children and (is_history or parent_of(marked) in values)):
                 step = step_of(group, marked, name, is_child=not is_own)
                 if step is not None:
                     yield _replace(step, serial=(key.node, key.began_ms, group.serial, position))
