@@ -147,7 +147,7 @@ class Decoder:
         size, offset, kind, channel = _HEAD.unpack_from(frame)
         start = 4 * offset
         if not _HEAD.size <= start <= size:
-            raise Failure(FRAMING, f"data offset {offset} is outside of the frame")
+            raise Failure(FRAMING, f"the frame's data offset {offset} lies outside the frame")
         if kind != (_SASL if self.state is State.SASL else 0):
             raise Failure(FRAMING, f"unexpected frame type {kind}")
         if start == size:
@@ -170,7 +170,11 @@ class Decoder:
             if not said.more and not said.aborted and len(payload) <= self.message_size_max:
                 return Message(channel, said, payload)
             if len(self._unfinished) >= UNFINISHED_MAX:
-                raise Failure(FRAMING, f"more than {UNFINISHED_MAX} messages are incomplete")
+                raise Failure(
+                    FRAMING,
+                    f"more than {UNFINISHED_MAX} messages are only partly transferred at the same "
+                    "time",
+                )
             message = self._unfinished[place] = _Unfinished(said)
         message.size_bytes += len(payload)
         if message.size_bytes <= self.message_size_max:

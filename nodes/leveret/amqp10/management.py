@@ -238,8 +238,8 @@ async def _bind(channel: ChannelState, given: dict[str, Any]) -> Response:
     if source is None or key is None or arguments is None or (queue is None) == (exchange is None):
         raise _Refused(
             400,
-            "a binding needs source, binding_key, arguments, and destination_queue or"
-            " destination_exchange",
+            "a binding needs the fields source, binding_key and arguments, and either "
+            "destination_queue or destination_exchange",
         )
     try:
         if queue is not None:

@@ -123,7 +123,7 @@ def converted(payload: bytes) -> Converted:
     for code, at, start, end in sections(payload):
         if code < _DATA:
             if body:
-                raise broken("a message has its sections out of order")
+                raise broken("the sections of a message are in the wrong order")
             head_end = end
         elif code == _DATA and not is_encoded:
             data = decode(payload[start:end])[0]
@@ -156,7 +156,7 @@ def sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
         if count > SECTIONS_MAX:
             raise broken(f"a message has more than {SECTIONS_MAX} sections")
         if payload[at] or len(payload) < at + 3:
-            raise broken("a message has something else than sections")
+            raise broken("a message contains data that is not a valid section")
         if payload[at + 1] == 0x53:
             code, start = payload[at + 2], at + 3
         else:
@@ -198,7 +198,7 @@ def _tail(
         found[code] = value = decode(head, start)[0]
         wanted = list if code in {_HEADER, PROPERTIES} else dict
         if not isinstance(value, wanted):
-            raise broken("a section of a message has a wrong type")
+            raise broken("a section of a message has the wrong type")
         if code in {PROPERTIES, _APPLICATION}:
             kept += head[at:end]
     values: dict[str, Any] = {}

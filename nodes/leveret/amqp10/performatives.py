@@ -90,7 +90,7 @@ def known(value: object) -> object:
         if one is not None and kind is not None and not isinstance(one, kind):
             raise Failure(
                 INVALID_FIELD,
-                f"field {place + 1} of {cls.__name__} has a wrong type",
+                f"field {place + 1} of {cls.__name__} has the wrong type",
                 scope="connection",
             )
         fields.append(known(one))

@@ -137,4 +137,6 @@ def _request_of(payload: bytes) -> tuple[object, Request]:
     match properties:
         case [number, _, str(path), str(method), *_] if VALUE in found:
             return number, Request(method, path, found[VALUE])
-    raise broken("a request needs `to`, `subject` and a body that is a value")
+    raise broken(
+        "a request needs the properties `to` and `subject`, and an amqp-value section as its body"
+    )

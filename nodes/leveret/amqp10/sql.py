@@ -97,12 +97,12 @@ def _tokens(text: str) -> list[_Token]:
     while at < len(text):
         match = _TOKENS.match(text, at)
         if match is None or match.lastgroup is None:
-            raise SqlError(f"unexpected {text[at : at + 20]!r}")
+            raise SqlError(f"the SQL filter has a syntax error at {text[at : at + 20]!r}")
         kind, word = match.lastgroup, match[match.lastgroup]
         found.append(_Token("word" if kind == "name" and word in _WORDS else kind, word))
         at = match.end()
         if len(found) > TOKENS_MAX:
-            raise SqlError(f"it has more than {TOKENS_MAX} words and signs")
+            raise SqlError(f"the SQL filter has more than {TOKENS_MAX} tokens")
     return found
 
 
@@ -181,7 +181,7 @@ class _Parser:
             if self._take("ESCAPE"):
                 escape = self._text()
                 if len(escape) != 1:
-                    raise SqlError("ESCAPE needs one character")
+                    raise SqlError("ESCAPE must be followed by a single character")
             found = _like(left, pattern, escape)
         elif self._take("IN"):
             self._need("(")
@@ -205,7 +205,7 @@ class _Parser:
     def _text(self) -> str:
         token = self._tokens[self._at]
         if token.kind != "text":
-            raise SqlError(f"a text is missing before {token.text!r}")
+            raise SqlError(f"a quoted string is missing before {token.text!r}")
         self._at += 1
         return _unquoted(token.text)
 
@@ -232,7 +232,9 @@ class _Parser:
         if self._take("("):
             self._depth += 1
             if self._depth > DEPTH_MAX:
-                raise SqlError(f"it has more than {DEPTH_MAX} parentheses inside one another")
+                raise SqlError(
+                    f"the SQL filter has more than {DEPTH_MAX} levels of nested parentheses"
+                )
             inner = self.condition()
             self._need(")")
             self._depth -= 1
@@ -380,7 +382,7 @@ def _like(left: Part, pattern: str, escape: str) -> Part:
         if char == escape:
             at += 1
             if at == len(pattern):
-                raise SqlError("nothing follows the ESCAPE character")
+                raise SqlError("a LIKE pattern must not end with its ESCAPE character")
             piece += re.escape(pattern[at])
         elif char == "%":
             pieces.append(piece)

@@ -170,11 +170,11 @@ def decode(data: bytes, at: int = 0) -> tuple[Any, int]:
     try:
         return _read(data, at, DEPTH_MAX)
     except (IndexError, struct.error):
-        raise broken("a value ends too early") from None
+        raise broken("the data ends in the middle of a value") from None
     except (UnicodeError, OverflowError):
-        raise broken("a text is not in its encoding") from None
+        raise broken("a string or symbol is not correctly encoded") from None
     except TypeError:
-        raise broken("the key of a map is a list or a map") from None
+        raise broken("a list or map cannot be used as a key in a map") from None
 
 
 def end_of(data: bytes, at: int) -> int:
@@ -187,7 +187,7 @@ def end_of(data: bytes, at: int) -> int:
         code = data[at]
         while code == 0:
             if data[at + 1] == 0:
-                raise broken("a descriptor has a descriptor")
+                raise broken("nested descriptors are not allowed")
             at = end_of(data, at + 1)
             code = data[at]
         kind = code >> 4
@@ -200,9 +200,9 @@ def end_of(data: bytes, at: int) -> int:
         else:
             raise broken(f"unknown type {code:#04x}")
     except (IndexError, struct.error):
-        raise broken("a value ends too early") from None
+        raise broken("the data ends in the middle of a value") from None
     if end > len(data):
-        raise broken("a value ends too early")
+        raise broken("the data ends in the middle of a value")
     return end
 
 
@@ -210,7 +210,7 @@ def _read(data: bytes, at: int, depth: int) -> tuple[Any, int]:
     code = data[at]
     if code == 0:
         if not depth:
-            raise broken("values are nested too deep")
+            raise broken("values are nested too deeply")
         descriptor, at = _read(data, at + 1, depth - 1)
         value, at = _read(data, at, depth - 1)
         return Described(descriptor, value), at
@@ -232,18 +232,18 @@ def _read_as(code: int, data: bytes, at: int, depth: int) -> tuple[Any, int]:
     at += width
     end = at + size
     if end > len(data):
-        raise broken("a value ends too early")
+        raise broken("the data ends in the middle of a value")
     text = _TEXTS.get(code)
     if text is not None:
         return text(data[at:end]), end
     if code not in _COMPOUNDS:
         raise broken(f"unknown type {code:#04x}")
     if not depth:
-        raise broken("values are nested too deep")
+        raise broken("values are nested too deeply")
     count = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
     value, at = _COMPOUNDS[code](data, at + width, count, depth - 1)
     if at != end:
-        raise broken("a list, map or array has another size than it says")
+        raise broken("the size field of a list, map or array does not match its contents")
     return value, end
 
 
@@ -266,12 +266,12 @@ def _read_array(data: bytes, at: int, count: int, depth: int) -> tuple[Any, int]
     descriptor, is_described = None, data[at] == 0
     if is_described:
         if not depth:
-            raise broken("values are nested too deep")
+            raise broken("values are nested too deeply")
         descriptor, at = _read(data, at + 1, depth - 1)
     code = data[at]
     at += 1
     if code >> 4 == 4 and count > EMPTY_MAX:
-        raise broken(f"an array has more than {EMPTY_MAX} elements without octets")
+        raise broken(f"an array has more than {EMPTY_MAX} elements of zero length")
     items = Array()
     for _ in range(count):
         value, at = _read_as(code, data, at, depth)

@@ -334,8 +334,9 @@ class Member:
     def _take_back(self) -> None:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
-            "messages with `x-durability: written` were confirmed, but a majority of the nodes may "
-            "not have them any more; this node sends those of its own clients again",
+            "a majority of the nodes may have lost confirmed messages of queues with "
+            "`x-durability: written`; this node resends the messages that its own clients "
+            "published",
             extra={"group": self.number},
         )
         self.log.begin_again()

@@ -120,7 +120,10 @@ def _search_messages(
 ) -> None:
     changes = (move_to is not None) + requeue + asked["delete"]
     if changes > 1 or (changes and not queues):
-        raise click.UsageError("give only one of --move-to, --requeue and --delete, and a QUEUE")
+        raise click.UsageError(
+            "to change the matching messages, name a QUEUE and use only one of --move-to, "
+            "--requeue and --delete"
+        )
     if not queues:
         listed = target.do(list_queues, vhost=asked["vhost"])
         queues = tuple(row.name for row in listed.rows if row.messages != 0)

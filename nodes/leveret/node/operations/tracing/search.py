@@ -77,11 +77,13 @@ async def search_messages(
       leveret ctl search_messages dead --header x-first-death-queue=orders --move-to orders
     """
     if max(map(len, (text, header, field))) > CRITERION_MAX:
-        raise _refused(f"a criterion can have at most {CRITERION_MAX:,} characters")
+        raise _refused(f"a search criterion can have at most {CRITERION_MAX:,} characters")
     if any(one.strip().startswith("=") for one in (header, field)):
         raise _refused("write a header or a field as NAME or NAME=VALUE")
     if not 0 <= count <= PEEK_MAX or after < 0:
-        raise _refused(f"count must be 0 to {PEEK_MAX}, and after must not be negative")
+        raise _refused(
+            f"count must be 0 to {PEEK_MAX}, and the parameter 'after' must not be negative"
+        )
     if delete and destination is not None:
         raise _refused("either move the messages or delete them, not both")
     now_ms = parts.directory.now_ms()

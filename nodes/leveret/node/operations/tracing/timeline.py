@@ -100,7 +100,7 @@ async def trace(parts: NodeParts, value: str, vhost: str | None = None) -> Timel
     if not parts.directory.recorder.is_on:
         raise ControlError(
             "refused",
-            "this node records nothing, because `tracing.memory_bytes` is 0",
+            "tracing is off on this node, because `tracing.memory_bytes` is 0",
             remedy="remove this setting, and restart the node",
         )
     values = _spellings(value)
@@ -132,7 +132,7 @@ def _spellings(value: str) -> list[str]:
     bare = value.strip("\ufeff \t\r\n\xa0").strip("\"'`<>[]")
     if not bare or len(value) > ID_MAX:
         raise ControlError(
-            "refused", f"give an id or the value of a header, with 1 to {ID_MAX} characters"
+            "refused", f"the ID or header value to search for must have 1 to {ID_MAX} characters"
         )
     return sorted({value, bare, bare.lower() if _UUID.fullmatch(bare) else bare})
 
