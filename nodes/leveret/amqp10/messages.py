@@ -208,7 +208,10 @@ def _tail(
     _read_properties(given, values, headers)
     for name, value in found.get(_APPLICATION, {}).items():
         if not isinstance(name, str) or isinstance(value, list | dict):
-            raise broken("an application-property is not a simple value with a name")
+            raise broken(
+                "each application property must have a string as its name and a value of a simple "
+                "type"
+            )
         if name not in _ORDERS and not _is_reserved(name) and len(name.encode()) <= _SHORT_MAX:
             put(headers, name, value)
     _read_annotations(found.get(_ANNOTATIONS, {}), values, headers)

@@ -83,7 +83,7 @@ def compile_sql(
         SqlError: `text` is no condition, or too long.
     """
     if len(text) > SQL_MAX:
-        raise SqlError(f"it has more than {SQL_MAX} characters")
+        raise SqlError(f"the SQL filter is longer than {SQL_MAX} characters")
     tokens = _tokens(text)
     parser = _Parser(list(map(_from_jms, tokens)) if is_jms else tokens, now_ms)
     condition = parser.condition()
@@ -197,7 +197,7 @@ class _Parser:
             self._need("AND")
             found = _both(low, _compared("<=", left, self._sum()))
         elif is_negated:
-            raise SqlError("NOT needs LIKE, IN or BETWEEN here")
+            raise SqlError("after a value, NOT must be followed by LIKE, IN or BETWEEN")
         else:
             return left
         return _negated(found) if is_negated else found

@@ -46,8 +46,8 @@ async def export_spans(spans: Spans, config: NodeConfig) -> None:
                 problem = str(error) or type(error).__name__
             if problem and not is_failing:
                 log.warning(
-                    "dropping spans, because the collector does not take them; check "
-                    "`tracing.otlp_url`",
+                    "dropping spans, because the OpenTelemetry collector does not accept "
+                    "them; check `tracing.otlp_url`",
                     extra={"reason": problem},
                 )
             is_failing = bool(problem)

@@ -87,7 +87,7 @@ class _Fields:
     def _take(self, size: int) -> bytes:
         self._at += size
         if self._at > len(self._data):
-            raise ValueError("a field is cut off")
+            raise ValueError("the frame ends in the middle of a field")
         return self._data[self._at - size : self._at]
 
 
@@ -153,7 +153,9 @@ class Decoder:
 
     def _frame(self, data: bytes, at: int, end: int) -> Frame:
         if end - at < _HEAD.size:
-            raise Refused(Code.UNKNOWN_FRAME, "unknown frame: it has no key and version")
+            raise Refused(
+                Code.UNKNOWN_FRAME, "the frame is too short to contain a command key and a version"
+            )
         _, key, version = _HEAD.unpack_from(data, at)
         kind = frames.FRAMES.get(key)
         if kind is None or not 1 <= version <= (2 if kind is Publish else 1):
@@ -176,7 +178,7 @@ class Decoder:
         frame = Publish(publisher, [], [], 0, [], [], end - at)
         at += _PUBLISHER.size
         if count * 12 > end - at:
-            raise ValueError("too many entries")
+            raise ValueError("the publish frame has too many entries")
         add_id, add_entry = frame.ids.append, frame.entries.append
         size_at, size_max = SIZE.unpack_from, self._message_size_max
         value: str | None = None
@@ -208,7 +210,7 @@ class Decoder:
             if has_values:
                 frame.values.append(value)
         if at != end:
-            raise ValueError("the sizes of the entries don't add up")
+            raise ValueError("the sizes of the entries do not match the size of the frame")
         frame.messages += len(frame.entries)
         return frame
 
