@@ -136,6 +136,16 @@ async def test_wrong_criteria_are_refused(autojump_clock, asked, reason) -> None
     assert reason in answer.json["reason"]
 
 
+async def test_a_leader_of_an_older_version_is_named_as_the_obstacle(autojump_clock) -> None:
+    async with managed(2) as here:
+        await here.api.call("PUT", "/api/queues/%2F/q", {"durable": False})
+        del here.controls[1]._table["node search_messages"]
+        answer = await search(here.nodes[2], text="x")
+
+    assert answer.status == 503
+    assert "older version" in answer.json["reason"]
+
+
 async def test_moving_needs_the_permission_to_write_to_the_destination(autojump_clock) -> None:
     async with opened() as (api, _):
         await api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})

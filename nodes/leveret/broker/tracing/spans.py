@@ -1,7 +1,7 @@
 """The node's own OpenTelemetry spans, for messages whose `traceparent` is sampled. Pure.
 
 The node doesn't change messages, so its spans and those of consumers are all children of the
-publisher's span.
+publisher's span. The history of a workflow's run gets none, because workers read it repeatedly.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from leveret.amqp.delivery import places_of
+from leveret.histories.records import is_history
 
 from .archive import Kind
 from .marks import Octets
@@ -54,7 +55,7 @@ class Spans:
         self, at_ms: int, kind: Kind, vhost: str, destination: str, records: Iterable[Octets]
     ) -> None:
         """Add a span without a duration for each sampled message."""
-        for record in records:
+        for record in () if is_history(destination) else records:
             if found := _SAMPLED.search(record, 0, places_of(record)[1]):
                 name = _NAMES.get(kind, "remove")
                 self._end(Span(found[1], found[2], name, vhost, destination, kind, at_ms, at_ms))
@@ -70,7 +71,7 @@ class Spans:
         is_held: bool,
     ) -> None:
         """Begin the spans that last until their messages are settled."""
-        for sequence, record, _ in messages:
+        for sequence, record, _ in () if is_history(queue) else messages:
             if found := _SAMPLED.search(record, 0, places_of(record)[1]):
                 span = Span(found[1], found[2], "deliver", vhost, queue, "delivered", at_ms, at_ms)
                 if not is_held:

@@ -104,17 +104,26 @@ async def search_messages(
         raise _refused("give a text, a header, a field, an age or a size to search for")
     source = await find_queue(parts, vhost, queue)
     target = None if destination is None else await find_queue(parts, vhost, destination)
-    return await ask_leader(
-        parts,
-        source,
-        search_here,
-        criteria=msgspec.to_builtins(criteria),
-        destination=None if target is None else target.uid,
-        delete=delete,
-        count=count,
-        after=after,
-        until=until,
-    )
+    try:
+        return await ask_leader(
+            parts,
+            source,
+            search_here,
+            criteria=msgspec.to_builtins(criteria),
+            destination=None if target is None else target.uid,
+            delete=delete,
+            count=count,
+            after=after,
+            until=until,
+        )
+    except ControlError as error:
+        if error.kind != "malformed":
+            raise
+        raise ControlError(
+            "unavailable",
+            f'the leader of queue "{queue}" runs an older version, which cannot search',
+            remedy="try again when all nodes are upgraded",
+        ) from None
 
 
 def _refused(text: str) -> ControlError:

@@ -1,0 +1,48 @@
+"""Marks of any message that a client can publish."""
+
+from __future__ import annotations
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from leveret.amqp.delivery import encode_record, encode_route, with_header
+from leveret.amqp.fields import Long
+from leveret.amqp.properties import Properties, with_table_entry
+from leveret.broker.tracing import marks
+
+NAMES = st.sampled_from(["task", "id", "argsrepr", "kwargsrepr", "told-task", "at_ms", "other"])
+VALUES = st.one_of(st.text(max_size=20), st.integers(0, 2**40), st.just("x" * 5_000), st.none())
+PROPERTIES = st.builds(
+    Properties,
+    content_type=st.none() | st.just("text/plain"),
+    headers=st.none() | st.dictionaries(NAMES, VALUES),
+    message_id=st.none() | st.text(max_size=20),
+)
+PIECES = st.sampled_from([b"\x04taskS", b"\x02idS\0\0\0", b"\x08argsreprS", b"\xff", b"\0\0\0\1"])
+
+
+def stored(header: bytes, body: bytes = b"") -> bytes:
+    return encode_record(encode_route("", "q"), header, body)
+
+
+@settings(max_examples=100, derandomize=True)
+@given(PROPERTIES, st.binary(max_size=100))
+def test_a_message_stays_in_or_out_of_a_sample_when_deliveries_are_counted(properties, body):
+    record = stored(properties.encode(len(body)), body)
+
+    assert marks.sample_of(with_header(record, "x-delivery-count", Long(3))) == marks.sample_of(
+        record
+    )
+
+
+@settings(max_examples=200, derandomize=True)
+@given(PROPERTIES, st.lists(PIECES, max_size=6))
+def test_malformed_headers_give_a_short_mark_that_keeps_the_message_id(properties, pieces) -> None:
+    record = stored(with_table_entry(properties.encode(0), b"".join(pieces)))
+    mark = marks.full_mark(record)
+
+    assert len(mark) <= marks.HEADER_MAX + 200
+    assert marks.read_mark(mark).message_id in {properties.message_id or "", ""}
+    assert marks.read_mark(marks.short_mark(record) or mark).text("argsrepr") == ""
+    if not pieces:
+        assert marks.read_mark(mark).message_id == (properties.message_id or "")
