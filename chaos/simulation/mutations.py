@@ -68,6 +68,7 @@ _SESSIONS: Final = "leveret.consensus.state.sessions:"
 _DISPATCH: Final = "leveret.broker.queues.leader.dispatch:Dispatcher."
 _INTAKE: Final = "leveret.broker.queues.intake:Intake."
 _STREAM: Final = "leveret.broker.queues.leader.stream_lead:StreamLead."
+_REPLICATED: Final = "leveret.broker.queues.replicated."
 _STORAGE: Final = "leveret.storage."
 _LEADERS: Final = ("kill-leader", "pause-leader", "stop", "isolate", "reset")
 """Faults after which another node leads."""
@@ -328,6 +329,21 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Edit(_STREAM + "_behind_too_much", "behind = sequence", "behind = sequence + 1"),
         kinds=_LEADERS,
         seeds=(45, 24),
+    ),
+    "duplicates-stay-in-a-chunk": Mutation(
+        "a chunk that begins with duplicates is stored as a whole",
+        Edit(_REPLICATED + "stream_commands:apply_append", "if known:", "if known < 0:"),
+        seeds=(7, 1),
+    ),
+    "stored-offsets-forgotten": Mutation(
+        "a snapshot has no stored offsets",
+        Edit(_REPLICATED + "stream_state:StreamState.to_wire", "self.offsets.items()", ""),
+        seeds=(7, 1),
+    ),
+    "dead-consumer-stays-active": Mutation(
+        "the single active consumer of a failed node stays in its group",
+        Edit("leveret.stream.hub:Hub._evict", "if one in before:", "if one is before:"),
+        seeds=(1, 18),
     ),
     "numbers-forgotten": Mutation(
         "a snapshot has no numbers of publishers",

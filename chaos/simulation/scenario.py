@@ -16,6 +16,7 @@ from chaos.checkers.linear import linearizable
 from chaos.checkers.streams import streams
 from chaos.history import Deliver, Event, Fault, History, Publish, Replica, counts_of
 from chaos.simulation import placements, removals
+from chaos.simulation.chunks import ChunkClients, draw_chunks
 from chaos.simulation.faults import KINDS, Nemesis, Planned, draw
 from chaos.simulation.network import Weather
 from chaos.simulation.streams import StreamClients, StreamPlan, draw_stream
@@ -67,6 +68,11 @@ class Plan:
     installs: tuple[Install, ...] = ()
     placement: placements.Placement | None = None
     has_written: bool = False
+
+    @property
+    def has_chunks(self) -> bool:
+        """Whether clients of the stream protocol take part."""
+        return self.stream is None and not self.has_written and draw_chunks(self.seed)
 
     @property
     def may_lose(self) -> bool:
@@ -218,6 +224,7 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
         clients.arguments[WRITTEN] = {"x-durability": "written"}
         world.ledger.may_lose = plan.may_lose
         world.share_one_log()
+    world.has_stream_port = plan.has_chunks
     world.start()
     if not await _all_serve(world, within_s=SERVING_S):
         return ["the cluster does not begin to serve clients"]
@@ -226,6 +233,7 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
         world.nursery.start_soon(copies.watch)
     await clients.set_up()
     stream = None if plan.stream is None else StreamClients(clients, plan.stream)
+    chunks = ChunkClients(clients)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
         await stream.set_up()
@@ -240,6 +248,8 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
                 consuming.start_soon(clients.consume_forever, f"d{number}", "q1")
             if stream is not None:
                 stream.start(publishing=publishing, consuming=consuming)
+            if plan.has_chunks:
+                chunks.start(publishing=publishing, consuming=consuming)
             problems: list[str] = []
             async with trio.open_nursery() as disturbing:
                 disturbing.start_soon(Nemesis(world, history).run, list(plan.faults))
@@ -252,6 +262,7 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
                     for queue in queues:
                         probing.start_soon(_probe, clients, node, queue, healed_s)
             clients.publishing = False
+        await chunks.check_group()
         await drain(world, clients, history, stream)
     await clients.note_depths("drained", within_s=DEPTH_S)
     if stream is not None:
@@ -271,7 +282,8 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
     await clients.note_depths("restarted", within_s=DEPTH_S)
     if stream is not None:
         await stream.read_all("restarted")
-    return problems
+    await chunks.check_stream()
+    return [*problems, *chunks.problems]
 
 
 async def _end_all(world: World) -> None:

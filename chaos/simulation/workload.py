@@ -107,7 +107,7 @@ class Clients:
                 return
 
     @contextmanager
-    def _elsewhere(self) -> Iterator[None]:
+    def elsewhere(self) -> Iterator[None]:
         """Let what is opened in the context belong to a new client's host."""
         self._addresses += 1
         high, low = divmod(self._addresses, 250)
@@ -120,7 +120,7 @@ class Clients:
     @asynccontextmanager
     async def connected(self, node: NodeId, *, out_of_band: str = "") -> AsyncIterator[Client]:
         """A client of a node: closed in order at the end, or dropped if that is an error."""
-        with self._elsewhere():
+        with self.elsewhere():
             client = Client(self.world.hosts[node].address, AMQP_PORT, out_of_band=out_of_band)
         await client.open(within_s=OPEN_S)
         try:

@@ -41,6 +41,7 @@ from leveret.node.configuration.sections import (
     NodeSection,
     PeersSection,
     StorageSection,
+    StreamSection,
 )
 from leveret.node.configuration.units import Member
 from leveret.node.endpoints import Endpoints
@@ -52,6 +53,7 @@ from leveret.transport import Address, NodeId, TransportConfig
 T = TypeVar("T")
 
 AMQP_PORT = 5672
+STREAM_PORT = 5552
 PEER_PORT = 25672
 SHARDS = 2
 EPOCH_MS = 1_700_000_000_000
@@ -154,6 +156,7 @@ class World:
         self.exits = 0
         """Ends of nodes by errors that a fault excuses."""
         self.groups = SHARDS + 1
+        self.has_stream_port = False
         self.machines: tuple[str, ...] = ()
         """Of the hosts by their numbers, as far as they share any."""
         self.replace_after_s = ConsensusSection().replace_after_s
@@ -413,6 +416,9 @@ class World:
                 host=host.machine,
             ),
             amqp=AmqpSection(listen=(Address(host.address, AMQP_PORT),), heartbeat_s=2),
+            stream=StreamSection(
+                listen=(Address(host.address, STREAM_PORT),) if self.has_stream_port else ()
+            ),
             peers=PeersSection(listen=Address(host.address, PEER_PORT)),
             storage=StorageSection(
                 segment_bytes=128 * 1024,

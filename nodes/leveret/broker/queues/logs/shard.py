@@ -88,6 +88,7 @@ class Shard:
         self.reign = 0
         """Grows with each change of the group's role on this node, or of its leader."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
+        self._watched = shard_machine.queues
         shard_machine.take_effects()  # of the replay at boot: nobody was there to hear them
         group.on_applied(self._applied)
         group.on_role(self._on_role)
@@ -174,8 +175,11 @@ class Shard:
     def _applied(self) -> None:
         effects = self._machine.take_effects()
         if self._watchers:
-            # A snapshot from the leader changes the queues without any effects.
-            self._tell_watchers(dict.fromkeys(one.uid for one in effects) or self._watchers)
+            # A snapshot from the leader replaces the queues without any effects.
+            is_replaced = self._watched is not self._machine.queues
+            self._watched = self._machine.queues
+            changed = self._watchers if is_replaced else dict.fromkeys(one.uid for one in effects)
+            self._tell_watchers(changed)
         if not effects or not self._group.is_leader:
             return
         by_queue: dict[int, list[machine.Effect]] = {}
