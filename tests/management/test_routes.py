@@ -90,6 +90,7 @@ administrators  204 DELETE /api/connections/username/{user}
 monitors        200 GET    /api/connections/{name}
 administrators  204 DELETE /api/connections/{name}
 monitors        200 GET    /api/connections/{name}/channels
+monitors        200 GET    /api/connections/{name}/sessions
 tagged          200 GET    /api/stream/connections
 viewers         200 GET    /api/stream/connections/{vhost}
 monitors        200 GET    /api/stream/connections/{vhost}/{name}

@@ -44,6 +44,7 @@ overview parameters permissions policies port-listener protection protocol-liste
 quorum reached-target-cluster-size ready-to-serve-clients rebalance relative shovels source status
 topic-permissions used user-limits username users version vhost-limits vhosts virtual-hosts whoami
 with-data without-permissions
+sessions
 """.split()  # noqa: SIM905 - easier to read
 """The words in RabbitMQ's paths. A call with any other word exists only in Leveret."""
 METHODS = ("GET", "PUT", "POST", "DELETE")
