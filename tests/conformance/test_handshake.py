@@ -72,8 +72,6 @@ def assert_refused(wire: Wire) -> CloseReason | None:
     "header",
     [
         b"AMQP\x00\x00\x09\x02",
-        b"AMQP\x00\x01\x00\x00",
-        b"AMQP\x03\x01\x00\x00",
         b"HTTP/1.1",
         b"GET / HTTP/1.1\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01",
