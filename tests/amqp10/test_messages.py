@@ -15,10 +15,11 @@ from leveret.amqp.properties import Properties
 from leveret.amqp10 import values
 from leveret.amqp10.addresses import parse_source, parse_target, queue_address
 from leveret.amqp10.errors import Failure
-from leveret.amqp10.messages import SECTIONS, converted, octets_of
+from leveret.amqp10.filters import compile_selector, take_selector
+from leveret.amqp10.messages import SECTIONS, converted, fields_of, octets_of, sections
 from leveret.amqp10.values import Symbol, ULong
 from tests.amqp10.talk import message, section, sections_in
-from tests.amqp10.test_codec import scalars, texts, typed
+from tests.amqp10.test_codec import anything, scalars, texts, typed
 
 ROUTE = encode_route("x", "k")
 HEADER, ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x70, 0x72, 0x73, 0x74, 0x75, 0x77
@@ -140,3 +141,86 @@ def test_a_message_that_would_take_long_to_read_is_refused() -> None:
     for payload in (message(b"", application={"a": "x" * 200_000}), section(DATA, b"") * 20_000):
         with pytest.raises(Failure):
             converted(payload)
+
+
+annotations = st.dictionaries(st.sampled_from(["x-a", "x-opt-b", "x-delay"]).map(Symbol), anything)
+
+
+@settings(max_examples=60)
+@given(annotations, st.lists(st.binary(max_size=20), min_size=1, max_size=3), annotations)
+def test_annotations_data_and_footer_arrive_unchanged(
+    given: dict[Symbol, object], parts: list[bytes], footer: dict[Symbol, object]
+) -> None:
+    rest = b"".join(section(DATA, part) for part in parts) + section(0x78, footer)
+    found = converted(section(ANNOTATIONS, given) + rest)
+
+    payload = octets_of(encode_record(ROUTE, found.header, found.body), redelivered=False)
+
+    assert payload.endswith(rest)
+    there = sections_in(payload)[ANNOTATIONS]
+    assert typed(given) == typed({name: there[name] for name in given})
+
+
+@pytest.mark.parametrize("depth", [1, 15, 30, 31, 32, 33, 100])
+def test_nested_annotations_arrive_or_are_refused(depth: int) -> None:
+    value: object = Symbol("s")
+    for _ in range(depth):
+        value = [value]
+    payload = message(b"", annotations={Symbol("x-a"): value})
+
+    if depth < values.DEPTH_MAX:
+        assert value == values.decode(first_annotations(payload))[0]["x-a"]
+    else:
+        with pytest.raises(Failure, match="too deep"):
+            converted(payload)
+
+
+def first_annotations(payload: bytes) -> bytes:
+    """Return the encoded annotations that a consumer gets."""
+    found = converted(payload)
+    octets = octets_of(encode_record(ROUTE, found.header, found.body), redelivered=False)
+    return next(
+        octets[start:end] for code, _, start, end in sections(octets) if code == ANNOTATIONS
+    )
+
+
+WHOLE = message(
+    b"body",
+    header=[True, values.UByte(1)],
+    annotations={Symbol("x-a"): {Symbol("k"): [1]}},
+    properties=["m", None, "/queues/q", "s", "r", UUID(int=1)],
+    application={"n": 1, "t": "x"},
+)
+
+
+@settings(max_examples=300)
+@given(st.dictionaries(st.integers(0, len(WHOLE) - 1), st.integers(0, 255), max_size=3))
+def test_a_damaged_message_is_refused_or_can_be_delivered(damage: dict[int, int]) -> None:
+    try:
+        found = converted(bytes(damage.get(at, octet) for at, octet in enumerate(WHOLE)))
+    except Failure:
+        return
+    record = encode_record(ROUTE, found.header, found.body)
+
+    assert ("h", "priority") in fields_of(record)
+    assert HEADER == next(sections(octets_of(record, redelivered=False)))[0]
+
+
+@settings(max_examples=100)
+@given(
+    st.sampled_from(["", ":x-a", "-sizes", "-footer", "-count-offset"]),
+    st.binary(max_size=20)
+    | st.integers(-(1 << 63), (1 << 63) - 1)
+    | anything.map(values.encode)
+    | st.builds(section, st.sampled_from([PROPERTIES, APPLICATION, 0x78]), anything),
+)
+def test_forged_headers_harm_neither_consumers_nor_filters(suffix: str, kept: Value) -> None:
+    header = Properties(headers={SECTIONS + suffix: kept}).encode(1)
+    record = encode_record(ROUTE, header, b"b")
+    condition = values.Described(Symbol("amqp:sql-filter"), "p.message_id < p.user_id OR a > b")
+    selector = take_selector({"f": condition}, lambda: 0)[1]
+
+    assert compile_selector(selector, lambda: 0)(memoryview(record)) in {True, False}
+    octets = octets_of(record, redelivered=False)
+    data = (values.decode(octets, at)[0] for code, _, at, _ in sections(octets) if code == DATA)
+    assert b"b" == b"".join(data)
