@@ -162,7 +162,8 @@ def unmarked_twice() -> set[int]:
         dispatcher = Dispatcher(state)
         state.mark = mark
         dispatcher.add(Consumer((1, 1), prefetch=0, no_ack=False, exclusive=False))
-        for _, deliveries in dispatcher.dispatch():
+        # The first round takes new messages in one step, and the second one reaches the mark.
+        for _, deliveries in (*dispatcher.dispatch(), *dispatcher.dispatch()):
             unmarked += [delivery.sequence for delivery in deliveries if not delivery.redelivered]
     return {sequence for sequence in unmarked if unmarked.count(sequence) > 1}
 
