@@ -187,3 +187,22 @@ async def test_a_publisher_pays_for_the_copies_that_several_queues_get(
 
     flow.came_home(run)
     assert 0 == flow.in_flight_bytes
+
+
+def test_a_busy_publisher_is_not_stalled_because_each_read_ends_inside_a_message() -> None:
+    flow = Flow()
+    flow.assembles(100)  # the same amount at each look, but of another message
+    for _ in range(9):
+        run = PublishRun(
+            connection=cast("Ref[object]", None),
+            channel=1,
+            epoch=1,
+            exchange="",
+            routing_key="q",
+            mandatory=False,
+            first_confirm=0,
+        )
+        flow.sent(run)
+        assert not flow.is_stalled()
+
+    assert [False, True] == [flow.is_stalled() for _ in range(2)]

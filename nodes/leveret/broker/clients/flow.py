@@ -117,6 +117,7 @@ class Flow:
         """Count a run that the queues have not taken yet."""
         run.flow_bytes = run.counted_bytes = size_bytes = run.cost_bytes
         run.budget, run.copied = self.budget, self._count
+        self._still_looks = 0  # what is unfinished at the next look may be another message
         self.budget.take(size_bytes)
         self.in_flight_bytes += size_bytes
         if self.in_flight_bytes > self.in_flight_bytes_max:
