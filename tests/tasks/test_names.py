@@ -29,8 +29,10 @@ celery._state:
 celery.app:
     AppPickler Celery app_or_default bugreport default_app disable_trace enable_trace
     pop_current_task push_current_task shared_task
+celery.app.base:
+    Celery
 celery.app.control:
-    Control Inspect
+    Control Inspect flatten_reply
 celery.app.log:
     TaskFormatter
 celery.app.registry:
@@ -40,7 +42,11 @@ celery.app.routes:
 celery.app.task:
     Context Task
 celery.app.trace:
-    build_tracer task_has_custom
+    LOG_FAILURE LOG_RECEIVED LOG_RETRY LOG_SUCCESS build_tracer task_has_custom
+celery.apps.beat:
+    Beat
+celery.apps.worker:
+    Worker
 celery.backends.base:
     Backend BaseBackend BaseDictBackend KeyValueStoreBackend
 celery.beat:
@@ -59,7 +65,7 @@ celery.contrib.django.task:
 celery.contrib.rdb:
     Rdb debugger set_trace
 celery.contrib.testing.worker:
-    start_worker
+    TestWorkController start_worker
 celery.events:
     EventReceiver
 celery.events.snapshot:
@@ -75,6 +81,8 @@ celery.exceptions:
     Reject Retry SecurityError SecurityWarning SoftTimeLimitExceeded TaskError
     TaskPredicate TaskRevokedError Terminated TimeLimitExceeded TimeoutError
     WorkerLostError WorkerShutdown WorkerTerminate reraise
+celery.local:
+    PromiseProxy Proxy
 celery.platforms:
     C_FORCE_ROOT EX_FAILURE EX_OK EX_UNAVAILABLE EX_USAGE IS_WINDOWS IS_macOS SYSTEM
 celery.result:
@@ -96,6 +104,8 @@ celery.utils:
     LOG_LEVELS cached_property chunks gen_task_name gen_unique_id get_cls_by_name
     get_full_cls_name import_from_cwd instantiate memoize nodename nodesplit noop uuid
     worker_direct
+celery.utils.dispatch:
+    Signal
 celery.utils.encoding:
     bytes_to_str ensure_bytes safe_repr safe_str str_to_bytes
 celery.utils.functional:
@@ -106,6 +116,8 @@ celery.utils.graph:
     CycleError DependencyGraph
 celery.utils.imports:
     import_from_cwd instantiate qualname symbol_by_name
+celery.utils.saferepr:
+    saferepr
 celery.utils.serialization:
     b64decode b64encode strtobool
 celery.utils.log:
@@ -120,6 +132,8 @@ celery.utils.time:
     get_exponential_backoff_interval humanize_seconds is_naive localize make_aware
     maybe_iso8601 maybe_make_aware maybe_timedelta rate remaining timezone to_utc
     utcoffset weekday
+celery.worker:
+    WorkController
 celery.worker.control:
     Panel
 celery.worker.request:

@@ -35,6 +35,12 @@ APP = """
 """
 TASKS = """
     from celery import shared_task
+    from celery.exceptions import Ignore
+
+    @shared_task(bind=True)
+    def count(self):
+        self.update_state(state="COUNTING", meta={"hares": 3})
+        raise Ignore
 
     @shared_task
     def pack(number):
@@ -105,8 +111,8 @@ def test_a_django_project_with_its_results_and_schedules_in_the_database(
         from django.core.management import call_command
         from django.test import override_settings
         from django_celery_beat.models import IntervalSchedule, PeriodicTask
-        from django_celery_results.models import TaskResult
-        from orders.tasks import lose, pack
+        from django_celery_results.models import GroupResult, TaskResult
+        from orders.tasks import count, lose, pack
         from shop import app
 
         def stored(**fields):
@@ -124,21 +130,24 @@ def test_a_django_project_with_its_results_and_schedules_in_the_database(
             sent = app.send_task("orders.later.send", [6]).get(timeout=30)
             found = [stored(task_id=one.id, status__in=["SUCCESS", "FAILURE"])
                      for one in (called, lost)]
+            counted = stored(task_id=count.delay().id, status="COUNTING").result
+            app.GroupResult("both", [called, lost]).save()
             # As somebody does it in the admin's pages.
             often = IntervalSchedule.objects.create(every=1, period="seconds")
             PeriodicTask.objects.create(
                 name="often", task="orders.tasks.pack", args="[9]", interval=often)
             ticked = stored(periodic_task_name="often", status="SUCCESS")
-        with override_settings(CELERY_TASK_ALWAYS_EAGER=True):
-            eager = pack.delay(10).get()
+        with override_settings(CELERY_TASK_ALWAYS_EAGER=True, CELERY_TASK_STORE_EAGER_RESULT=True):
+            eager = json.loads(stored(task_id=pack.delay(10).id).result)
         print(json.dumps([
             sent, value, [(one.status, one.result, one.task_args) for one in found],
-            ticked.result, eager, str(app.timezone),
+            ticked.result, eager, str(app.timezone), counted, GroupResult.objects.get().group_id,
         ]))
         """,
     )
 
-    sent, value, found, ticked, eager, zone = told
+    sent, value, found, ticked, eager, zone, counted, saved = told
+    assert ('{"hares":3}', "both") == (counted, saved)
     assert {"sent": 6} == sent
     assert ({"packed": 7}, {"packed": 10}, "Europe/Berlin") == (value, eager, zone)
     assert ["SUCCESS", '{"packed":7}', '"(7,)"'] == found[0]

@@ -117,7 +117,9 @@ def set_up_logging(
 
 def fields_of(record: logging.LogRecord) -> Mapping[str, object]:
     """Return what an event carries beside its message."""
-    return {key: value for key, value in vars(record).items() if key not in _STANDARD}
+    shown = record.args or object()  # as in Celery, lines about tasks repeat these as `data`
+    fields = vars(record).items()
+    return {key: value for key, value in fields if key not in _STANDARD and value is not shown}
 
 
 def stack_of(record: logging.LogRecord) -> str:

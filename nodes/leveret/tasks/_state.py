@@ -12,12 +12,13 @@ __all__ = [
     "current_task",
     "get_current_app",
     "get_current_task",
+    "get_current_worker_task",
     "set_current",
     "set_default_app",
 ]
 
 get_current_app = current_app._get_current_object
-get_current_task = current_task._get_current_object
+get_current_task = get_current_worker_task = current_task._get_current_object
 
 
 def set_default_app(app: Any) -> None:

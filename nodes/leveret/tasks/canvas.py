@@ -195,6 +195,10 @@ class group(_Several):  # noqa: N801 - Celery's name
     def id(self, value: str | None) -> None:
         self.options["task_id"] = value
 
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        """Call all of them; named arguments are options, such as `countdown`."""
+        return self.apply_async(args, **options)
+
     def __or__(self, other: object) -> Signature:  # type: ignore[override]  # no dictionary
         if not isinstance(other, Signature):
             return NotImplemented
@@ -281,7 +285,7 @@ class chord(_Several):  # noqa: N801 - Celery's name
         if isinstance(header, group | chain):
             members = header.tasks
         else:
-            members = [] if is_coming else _several((header,))
+            members = [] if is_coming else [one.clone() for one in _several((header,))]
         body = maybe_signature(body)
         said = {"kwargs": {}, **(kwargs or {}), "header": members, "body": body}
         app = app or _app_of([*members, *([] if body is None else [body])])
@@ -392,6 +396,16 @@ class _ComingChord(chord):
         return app.call_coming(self._coming, said["body"], args, kwargs, {**own, **options})
 
 
+class _Values(list[Any]):
+    """What `task.map(values)()` returns: a list, as in Celery.
+
+    Earlier versions returned a result, so programs may still call `get`.
+    """
+
+    def get(self, *_: object, **__: object) -> list[Any]:
+        return list(self)
+
+
 class _Mapping(Signature):
     """One task over many values, in one message."""
 
@@ -401,6 +415,10 @@ class _Mapping(Signature):
         task = maybe_signature(task)
         options.setdefault("app", task._app)
         super().__init__(self._task, (), {"task": task, "it": list(it)}, immutable=True, **options)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Run it here, and return the values."""
+        return _Values(super().__call__(*args, **kwargs))
 
     def read_inner(self) -> None:
         """Make signatures of those in it that are plain values."""
@@ -539,6 +557,13 @@ def ends_of(task: Signature) -> Iterator[Signature]:
         yield from ends_of(task.body)
     else:
         yield task
+
+
+def ends_in_group(task: Signature) -> bool:
+    """Whether the value of a signature is that of a group, which no single task returns."""
+    if isinstance(task, chain):
+        return ends_in_group(task.steps()[-1])
+    return ends_in_group(task.body) if isinstance(task, chord) else isinstance(task, group | chunks)
 
 
 def errbacks_of(task: Signature) -> list[Any]:

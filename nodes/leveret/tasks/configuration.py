@@ -12,6 +12,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from itertools import chain
 from typing import Any, Final
 
 from leveret.client.address import without_password
@@ -126,12 +127,26 @@ class Configuration(MutableMapping[str, Any]):
         object.__setattr__(self, "_set", {})
         object.__setattr__(self, "_own", {})
         object.__setattr__(self, "_source", _NOTHING)
+        object.__setattr__(self, "_defaults", [])
         object.__setattr__(self, "_unread", [])
         object.__setattr__(self, "_waiting", [])
 
     def read_later(self, source: object, *, namespace: str | None = None) -> None:
         """Take settings from a source, in place of an earlier one, when the first is needed."""
         self._unread[:] = [(source, namespace)]
+
+    def add_defaults(self, source: object) -> None:
+        """Take settings that nothing else sets from a source, which a function may return."""
+        is_later = callable(source) and not isinstance(source, type)
+        make: Any = source if is_later else lambda: source
+        self.when_read(lambda: self._defaults.append(Source(make())))
+
+    def _from_sources(self, name: str) -> object:
+        found = self._source.get(name)
+        for source in self._defaults:
+            if found is _MISSING:
+                found = source.get(name)
+        return found
 
     def when_read(self, action: Callable[[], object]) -> None:
         """Call a function before somebody gets the next setting."""
@@ -148,7 +163,8 @@ class Configuration(MutableMapping[str, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             return object.__getattribute__(self, name)
-        if self._source is _NOTHING and name in SETTINGS and not (self._unread or self._waiting):
+        has_sources = self._source is not _NOTHING or self._unread or self._defaults
+        if name in SETTINGS and not (has_sources or self._waiting):
             # In one step: each task asks for some twenty settings.
             found = self._set.get(name, SETTINGS[name].default)
             return self[name] if type(found) is dict else found
@@ -167,7 +183,7 @@ class Configuration(MutableMapping[str, Any]):
             name = known_name(name) or name
         if name in self._set:
             return self._set[name]
-        found = self._source.get(name)
+        found = self._from_sources(name)
         if found is not _MISSING:
             return found
         default = SETTINGS[name].default
@@ -185,7 +201,7 @@ class Configuration(MutableMapping[str, Any]):
 
     def __iter__(self) -> Iterator[str]:
         self._load()
-        return iter({**SETTINGS, **dict.fromkeys(self._source), **self._set})
+        return iter(dict.fromkeys(chain(SETTINGS, self._source, *self._defaults, self._set)))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -193,7 +209,12 @@ class Configuration(MutableMapping[str, Any]):
     def is_set(self, name: str) -> bool:
         """Whether somebody has set it."""
         self._load()
-        return name in self._set or self._source.get(name) is not _MISSING
+        return name in self._set or self._from_sources(name) is not _MISSING
+
+    @property
+    def changes(self) -> dict[str, object]:
+        """The settings that somebody has set."""
+        return {name: self[name] for name in self if self.is_set(name)}
 
     def without_effect(self) -> list[str]:
         """Return the settings that somebody has changed, and that nothing here asks for."""
@@ -203,7 +224,7 @@ class Configuration(MutableMapping[str, Any]):
             if not setting.is_used and self.is_set(name) and self[name] != setting.default
         ]
 
-    def table(self, *, with_defaults: bool = False) -> dict[str, object]:
+    def table(self, *, with_defaults: bool = False, censored: bool = True) -> dict[str, object]:
         """Return the settings for people: what is secret is masked.
 
         Example:
@@ -213,11 +234,13 @@ class Configuration(MutableMapping[str, Any]):
             {'broker_url': 'amqp://ann:********@localhost//'}
         """
         names = list(self) if with_defaults else [name for name in self if self.is_set(name)]
-        return {name: _masked(name, self[name]) for name in sorted(names)}
+        return {
+            name: _masked(name, self[name]) if censored else self[name] for name in sorted(names)
+        }
 
-    def humanize(self, *, with_defaults: bool = False) -> str:
+    def humanize(self, *, with_defaults: bool = False, censored: bool = True) -> str:
         """Return `table` as lines."""
-        table = self.table(with_defaults=with_defaults)
+        table = self.table(with_defaults=with_defaults, censored=censored)
         return "\n".join(f"{name}: {value!r}" for name, value in table.items())
 
 

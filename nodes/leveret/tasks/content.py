@@ -281,7 +281,13 @@ _COMPRESSIONS: Final[dict[str, tuple[str, Callable[[bytes], bytes], Callable[[],
     "bzip2": ("application/x-bz2", bz2.compress, bz2.BZ2Decompressor),
     "lzma": ("application/x-lzma", lzma.compress, lzma.LZMADecompressor),
 }
-_OTHER_NAMES: Final = {"zlib": "gzip", "bzip": "bzip2", "bz2": "bzip2", "xz": "lzma"}
+_OTHER_NAMES: Final = {
+    "zlib": "gzip",
+    "bzip": "bzip2",
+    "bz2": "bzip2",
+    "xz": "lzma",
+    **{header: name for name, (header, _, _) in _COMPRESSIONS.items()},
+}
 
 
 def compress(body: bytes, name: str) -> tuple[str, bytes]:

@@ -18,6 +18,7 @@ from . import content, states
 from .endpoint.keys import HEADER, free
 from .exceptions import ImproperlyConfigured, TaskRevokedError
 from .running import told
+from .signature import listed
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -203,9 +204,14 @@ class Control:
         """Have tasks not run, and end those that do."""
         return self.revoke(task_id, terminate=True, **options)
 
-    def ping(self, timeout: float = WITHIN_S, **options: Any) -> list[dict[str, Any]]:
+    def ping(
+        self, destination: Any = None, timeout: float = WITHIN_S, **options: Any
+    ) -> list[dict[str, Any]]:
         """Ask which workers there are."""
-        return self.broadcast("ping", reply=True, timeout=timeout, **options)
+        if isinstance(destination, int | float):  # earlier versions took the timeout first
+            destination, timeout = None, destination
+        options |= {"destination": destination, "timeout": timeout}
+        return self.broadcast("ping", reply=True, **options)
 
     def rate_limit(
         self, task_name: str, rate_limit: str | float | None, **options: Any
@@ -270,7 +276,7 @@ class Control:
         """Have workers stop, when their running tasks have ended."""
         return self.broadcast("shutdown", **options)
 
-    def purge(self) -> int:
+    def purge(self, connection: object = None) -> int:
         """Drop all tasks that wait in the app's queues; return how many there were."""
         count, keys = 0, dict[str, str]()
         has_keys = any(task.unique for task in self.app.tasks.values())
@@ -299,6 +305,11 @@ class Control:
     discard_all = purge
 
 
+def flatten_reply(reply: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the answers of workers as one dictionary, by the workers' names."""
+    return {name: value for one in reply for name, value in one.items()}
+
+
 class Inspect:
     """Asks workers; each method returns the answers by worker, None if there are none."""
 
@@ -309,21 +320,21 @@ class Inspect:
     def ask(self, command: str, **arguments: Any) -> dict[str, Any] | None:
         """Ask by the name of a command, which may be one that only the workers know."""
         answers = self._control.broadcast(command, arguments, reply=True, **self._options)
-        return {name: value for one in answers for name, value in one.items()} or None
+        return flatten_reply(answers) or None
 
     def ping(self) -> dict[str, Any] | None:
         """Which workers there are."""
         return self.ask("ping")
 
-    def active(self) -> dict[str, Any] | None:
+    def active(self, safe: object = None) -> dict[str, Any] | None:
         """The tasks that run."""
         return self.ask("active")
 
-    def reserved(self) -> dict[str, Any] | None:
+    def reserved(self, safe: object = None) -> dict[str, Any] | None:
         """The tasks that wait for a place in a worker."""
         return self.ask("reserved")
 
-    def scheduled(self) -> dict[str, Any] | None:
+    def scheduled(self, safe: object = None) -> dict[str, Any] | None:
         """The tasks that wait for their time in a worker."""
         return self.ask("scheduled")
 
@@ -334,6 +345,8 @@ class Inspect:
     def registered(self, *taskinfoitems: str) -> dict[str, Any] | None:
         """The tasks that workers know, with attributes."""
         return self.ask("registered", taskinfoitems=taskinfoitems)
+
+    registered_tasks = registered
 
     def active_queues(self) -> dict[str, Any] | None:
         """The queues that workers consume."""
@@ -355,6 +368,6 @@ class Inspect:
         """The versions and configurations of workers."""
         return self.ask("report")
 
-    def query_task(self, *ids: str) -> dict[str, Any] | None:
+    def query_task(self, *ids: str | Sequence[str]) -> dict[str, Any] | None:
         """Where tasks are."""
-        return self.ask("query_task", ids=ids)
+        return self.ask("query_task", ids=[one for some in ids for one in listed(some)])

@@ -72,10 +72,9 @@ class Current:
         return repr(self._find())
 
 
-def set_current(app: Endpoint, *, if_none: bool = False) -> None:
-    """Have an app be the current one; `if_none`: unless there is one."""
-    if not (if_none and _apps):
-        _apps.append(app)
+def set_current(app: Endpoint) -> None:
+    """Make an app the current one."""
+    _apps[:] = [app]
 
 
 def is_current(app: Endpoint) -> bool:
@@ -100,7 +99,7 @@ def _task() -> Runnable[..., Any, Any] | None:
 
 
 current_app: Final = Current(_app)
-"""The app that was made first, or set with `set_current`; without any a new one."""
+"""The app that was made last, or set with `set_current`; without any a new one."""
 current_task: Final = Current(_task)
 """The task that runs here, false outside of one: `current_task.request.id`."""
 

@@ -12,16 +12,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 import trio
-from outcome import Outcome, capture
+from outcome import Error, Outcome, capture
 
 from . import content, states
 from .canvas import OF_ITS_OWN, args_of, chain, chord, chunks, flat, given, group, share, split
+from .configuration import named
+from .endpoint.replies import Meta
+from .endpoint.urls import DJANGO_DB, store_of
 from .exceptions import ChordError
 from .ids import new_id
 from .message import Request
 from .result import AnyResult, EagerResult, GroupResult
 from .runnable import Runnable, running
-from .running import REPLACED, Ended, run, run_async
+from .running import REPLACED, Ended, run, run_async, told
 from .signature import Caller, Signature, listed, maybe_signature
 
 log = logging.getLogger("leveret.tasks.eager")
@@ -139,6 +142,7 @@ def run_here(
         retries=options.get("retries") or 0,
         stamped_headers=names,
         stamps={name: options.get(name) for name in names or ()},
+        priority=options.get("priority") or 0,
         headers=dict(options.get("headers") or {}),
         hostname=socket.gethostname(),
         is_eager=True,
@@ -152,6 +156,7 @@ def run_here(
     around = running.get()
     request.parent_id = options.get("parent_id") or (around and around[1].id) or None
     request.root_id = options.get("root_id") or (around and around[1].root_id) or request.id
+    is_stored = _prepare_storing(app, task)
     while True:
         ended = _run_either(task, request)
         if ended.state != states.RETRY:
@@ -160,7 +165,13 @@ def run_here(
         request.again = None
     if ended.state == REPLACED:
         instead = cast("EagerResult[Any]", apply(given(ended.value.sig, {"task_id": request.id})))
-        ended = Ended(instead.state, instead.result, instead.traceback)
+        # Of a chord that failed, `get` raises the error of the part.
+        got = capture(instead.get)
+        value = got.error if isinstance(got, Error) else instead.result
+        ended = Ended(instead.state, value, instead.traceback)
+    if is_stored:
+        value = told(ended.value) if isinstance(ended.value, BaseException) else ended.value
+        app.replies.take(Meta(request.id, ended.state, value, ended.traceback))
     if throw and ended.is_failure:
         raise ended.value
     result: EagerResult[Any] = EagerResult(
@@ -172,6 +183,15 @@ def run_here(
         for callback in listed(options.get("link")):
             apply(maybe_signature(callback, app), (ended.value,))
     return result
+
+
+def _prepare_storing(app: Caller, task: Runnable[..., Any, Any]) -> bool:
+    """Return whether `AsyncResult` finds the results of a task's eager calls, in this process."""
+    if not task.stores_eager_result(app.conf):
+        return False
+    if store_of(app.conf.result_backend) == DJANGO_DB:
+        named("leveret.tasks.django.worker:fill_tables")(app)
+    return True
 
 
 def _run_either(task: Any, request: Request) -> Ended:

@@ -69,6 +69,7 @@ def find_app(name: str | None) -> App:
             f"there is no app in {name!r}: create one there with `app = App(…)`, or choose it with "
             f"-A {module_name}:NAME"
         )
+    found.set_current()  # the project may have made other apps after it
     return found
 
 

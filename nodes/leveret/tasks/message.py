@@ -185,6 +185,8 @@ class Request:
     """Tells the caller a state, with what comes with it."""
     again: BaseException | None = field(default=None, repr=False)
     """The retry that was asked for without raising it."""
+    failure: tuple[str, Any] | None = field(default=None, repr=False)
+    """A final state from `update_state`. It is stored if the task then raises `Ignore`."""
     added: list[Any] = field(default_factory=list, repr=False)
     """Signatures whose values the task adds to those of its chord."""
     answer_to: str | None = field(default=None, repr=False)
@@ -221,6 +223,15 @@ class Request:
     def get(self, name: str, default: object = None) -> Any:
         """Return an attribute, or a header of the program's own."""
         return getattr(self, name, default)
+
+    def update(self, *values: Any, **more: Any) -> None:
+        """Set attributes, like `dict.update`."""
+        vars(self).update(*values, **more)
+
+    def clear(self) -> None:
+        """Reset all attributes."""
+        vars(self).clear()
+        self.update(vars(Request()))
 
     def as_execution_options(self) -> dict[str, Any]:
         """Return the options of a call that is like this one."""
@@ -271,13 +282,7 @@ def encode(
     Raises:
         TypeError, ValueError, ImproperlyConfigured: an argument has no form in the serializer.
     """
-    embed = {
-        "callbacks": request.callbacks,
-        "errbacks": request.errbacks,
-        "chain": request.chain,
-        "chord": request.chord,
-    }
-    kind, encoding, body = content.encode([request.args, request.kwargs, embed], serializer)
+    kind, encoding, body = content.encode(body_of(request), serializer)
     headers: dict[str, Any] = {
         **request.headers,
         "lang": "py",
@@ -318,6 +323,17 @@ def encode(
         **(more or {}),
     )
     return properties, body
+
+
+def body_of(request: Request) -> list[Any]:
+    """Return the body of a task's message, before it is serialized."""
+    embed = {
+        "callbacks": request.callbacks,
+        "errbacks": request.errbacks,
+        "chain": request.chain,
+        "chord": request.chord,
+    }
+    return [request.args, request.kwargs, embed]
 
 
 def silent_headers() -> dict[str, Any]:

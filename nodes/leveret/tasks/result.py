@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import builtins
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from . import endpoint, states
 from .current import current_app
@@ -24,7 +26,7 @@ from .exceptions import (
     TimeoutError,  # noqa: A004
 )
 from .ids import process_mark
-from .utils.graph import DependencyGraph
+from .result_base import ResultBase, control_options
 from .within import (
     allow_join_result,  # noqa: F401 - where Celery has it
     check_may_wait,
@@ -43,51 +45,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-
-class ResultBase:
-    """The base of all results."""
-
-    parent: AnyResult | None = None
-    """The result of the task before, in a chain."""
-    app: App
-    supports_native_join = True
-
-    def as_tuple(self) -> tuple[Any, Any]:
-        """Return it as plain values."""
-        raise NotImplementedError
-
-    def __json__(self) -> object:
-        """What stands for it in a message: a task may return it."""
-        return self.as_tuple()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return result_from_tuple, (self.as_tuple(),)
-
-    @property
-    def backend(self) -> Any:
-        """Where its app's results are kept."""
-        return cast("Any", self.app).backend
-
-    def _calls(self) -> str | list[str]:
-        """The ids of its tasks."""
-        raise NotImplementedError
-
-    def revoke(
-        self,
-        connection: object = None,
-        terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
-        signal: str | None = None,
-        wait: bool = False,  # noqa: FBT001, FBT002
-        timeout: float | None = None,
-        **options: Any,
-    ) -> None:
-        """Have none of its tasks run; end those that do, if `terminate`.
-
-        wait: for workers to answer.
-        """
-        said = _asked(connection, signal, timeout, wait=wait)
-        self.app.control.revoke(self._calls(), terminate=terminate, **{**said, **options})
+INTERVAL_S: Final = 0.5
+"""How often `get` calls `on_interval`, unless it has an `interval`."""
 
 
 class AsyncResult(ResultBase, Generic[T]):
@@ -109,7 +68,7 @@ class AsyncResult(ResultBase, Generic[T]):
     ) -> None:
         del backend, task_name
         self.id = id
-        self.app = cast("App", app or current_app())
+        self.app = _app_of(self, app)
         self.parent = parent
         self._hold = self.app.replies.hold(id)
 
@@ -117,6 +76,9 @@ class AsyncResult(ResultBase, Generic[T]):
     def task_id(self) -> str:
         """Another name of `id`."""
         return self.id
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return result_from_tuple, (self.as_tuple(),)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self.id}>"
@@ -137,6 +99,11 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def _meta(self) -> Meta:
         return end_of(self.id) or self.app.look_up(self.id)
+
+    def _get_task_meta(self) -> dict[str, Any]:
+        """Return the state as a dictionary. It is private in Celery too, but projects use it."""
+        meta = self._meta
+        return {**meta.to_wire(), "result": value_of(meta), "date_done": meta.date_done}
 
     def exists(self) -> bool:
         """Whether anything is known of the task.
@@ -208,13 +175,14 @@ class AsyncResult(ResultBase, Generic[T]):
         disable_sync_subtasks: bool = True,
         callback: Callable[[str, Any], None] | None = None,
         on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
         **_: object,
     ) -> T:
         """Wait for the value; None at once if the task ignores its result.
 
         propagate: raise what the task raised; else return it. on_message: called with the state
-        that is known and with each that comes, maybe by a thread of ours. Celery's further options
-        (interval, no_ack, …) have no meaning here and are taken.
+        that is known and with each that comes, maybe by a thread of ours. on_interval: called every
+        `interval` seconds meanwhile. Celery's other options are accepted and have no effect.
 
         Raises:
             TimeoutError: it did not come within `timeout` seconds.
@@ -227,17 +195,20 @@ class AsyncResult(ResultBase, Generic[T]):
         self._check_comes()
         if (own := end_of(self.id)) is not None:
             return self._outcome(own, propagate=propagate)
-        begun = time.monotonic()
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         future = self.app.replies.ready(self.id, on_message)
         try:
-            self.app.look_up(self.id, float("inf") if timeout is None else timeout)
+            self.app.look_up(self.id, math.inf if timeout is None else timeout)
             if self.app.replies.has_dropped(self.id) and self.app.reply_to() != STREAM:
                 raise BackendGetMetaError(
                     f"the result of task {self.id} is lost. This broker does not store results, "
                     "so keep a task's AsyncResult object for as long as you need the result"
                 )
-            left = None if timeout is None else max(timeout - (time.monotonic() - begun), 0)
-            meta = future.result(left)
+            while on_interval is not None and not future.done() and time.monotonic() < deadline:
+                with suppress(builtins.TimeoutError):
+                    future.result(min(interval or INTERVAL_S, deadline - time.monotonic()))
+                on_interval()
+            meta = future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
         except builtins.TimeoutError:
             raise TimeoutError(
                 f"no result of task {self.id} within {timeout:g} s; its state is {self.state}"
@@ -322,7 +293,7 @@ class AsyncResult(ResultBase, Generic[T]):
         timeout: float | None = None,
     ) -> None:
         """Do so with all tasks that have one of these stamps."""
-        said = _asked(connection, signal, timeout, wait=wait)
+        said = control_options(connection, signal, timeout, wait=wait)
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, **said)
 
     def then(
@@ -362,39 +333,16 @@ class AsyncResult(ResultBase, Generic[T]):
             if isinstance(node, AsyncResult | GroupResult) and node.ready():
                 stack.extend((node, child) for child in node.children)
 
-    def build_graph(self, *_: object, **__: object) -> DependencyGraph:
-        """Return which results came of which."""
-        graph = DependencyGraph()
-        for parent, node in self.iterdeps():
-            graph.add_arc(node)
-            if parent is not None:
-                graph.add_edge(parent, node)
-        return graph
-
-    @property
-    def graph(self) -> DependencyGraph:
-        """Which results came of which."""
-        return self.build_graph()
-
-    def get_leaf(self) -> Any:
-        """Return the value of the last task that came of this one."""
-        value = None
-        for _, node in self.iterdeps():
-            value = node.get()
-        return value
-
-    def collect(self, *_: object, **options: Any) -> Iterator[tuple[AnyResult, Any]]:
-        """Yield each result that came of this one, with its value, which is waited for."""
-        for _parent, node in self.iterdeps():
-            yield node, node.get(**options)
-
 
 class ResultSet(ResultBase, Generic[T]):
     """Several results; it behaves as a list of them."""
 
     def __init__(self, results: Iterable[AnyResult], *, app: Endpoint | None = None) -> None:
         self.results = list(results)
-        self.app = cast("App", app or current_app())
+        self.app = _app_of(self, app)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return result_from_tuple, (self.as_tuple(),)
 
     def __len__(self) -> int:
         return len(self.results)
@@ -469,6 +417,7 @@ class ResultSet(ResultBase, Generic[T]):
         disable_sync_subtasks: bool = True,
         callback: Callable[[str, Any], None] | None = None,
         on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
         **_: object,
     ) -> list[T]:
         """Wait for all values, in the order of the calls.
@@ -481,12 +430,22 @@ class ResultSet(ResultBase, Generic[T]):
         check_may_wait(is_forbidden=disable_sync_subtasks)
         deadline = None if timeout is None else time.monotonic() + timeout
         values = []
+
+        def meanwhile() -> None:
+            if on_interval is not None:
+                on_interval()
+            for later in self.results if propagate else ():  # don't wait for slow ones first
+                if self.app.replies.meta(later.id).status in states.PROPAGATE_STATES:
+                    later.maybe_throw()
+
         for result in self.results:
             left = None if deadline is None else max(deadline - time.monotonic(), 0)
             values.append(
                 result.get(
                     left,
                     propagate=propagate,
+                    interval=interval,
+                    on_interval=meanwhile,
                     disable_sync_subtasks=disable_sync_subtasks,
                     callback=callback,
                     on_message=on_message,
@@ -524,6 +483,8 @@ class ResultSet(ResultBase, Generic[T]):
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
     ) -> None:
         """Raise what the first one that failed raised."""
+        if propagate and self.parent is not None:
+            self.parent.maybe_throw()  # the cause, if the members didn't run
         for result in self.results:
             result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -578,29 +539,26 @@ class GroupResult(ResultSet[T]):
             for parent, node in result.iterdeps():
                 yield parent or self, node
 
-    def save(self, backend: object = None) -> None:
+    def save(self, backend: Any = None) -> None:
         """Have the broker keep which results it has, for `restore` by any process."""
-        self.app.keep_result(self.id, self.as_tuple())
+        (backend or self.backend).save_group(self.id, self)
 
     @classmethod
     def restore(
         cls,
         id: str,  # noqa: A002 - Celery's name
-        backend: object = None,
+        backend: Any = None,
         app: Endpoint | None = None,
     ) -> GroupResult[Any] | None:
         """Return the group that was saved under that id; None if there is none."""
-        app = app or (backend if isinstance(backend, endpoint.Endpoint) else current_app())
-        told = app.look_up(id).result
-        if not isinstance(told, list | tuple):
-            return None
-        found = result_from_tuple(told, app)
-        assert isinstance(found, GroupResult)
+        if isinstance(backend, endpoint.Endpoint):
+            backend, app = None, backend
+        found: GroupResult[Any] | None = (backend or _app_of(cls, app).backend).restore_group(id)
         return found
 
-    def delete(self, backend: object = None) -> None:
-        """Forget here that it was saved; the broker does when `result_expires` is over."""
-        self.app.replies.forget(self.id)
+    def delete(self, backend: Any = None) -> None:
+        """Undo `save`."""
+        (backend or self.backend).delete_group(self.id)
 
     def as_tuple(self) -> tuple[Any, list[Any]]:
         """Return it as plain values: itself, the one before, the members."""
@@ -679,13 +637,9 @@ class EagerResult(AsyncResult[T]):
 AnyResult = AsyncResult[Any] | GroupResult[Any]
 
 
-def _asked(
-    connection: object, signal: str | None, timeout: float | None, *, wait: bool
-) -> dict[str, Any]:
-    """Options of Celery's for remote control, as they are used here."""
-    del connection  # the app has one
-    said = {"signal": signal, "timeout": timeout, "reply": wait or None}
-    return {name: value for name, value in said.items() if value is not None}
+def _app_of(result: object, app: Endpoint | None) -> App:
+    """Return the given app, or that of a class such as `app.AsyncResult`, or the current one."""
+    return cast("App", app or getattr(result, "app", None) or current_app())
 
 
 def result_from_tuple(r: Any, app: Endpoint | None = None) -> AnyResult:

@@ -14,9 +14,9 @@ from functools import lru_cache, partial
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
-from . import clock
-from .exceptions import MaxRetriesExceededError, Retry
-from .message import Event, Request, in_utc, moment
+from . import clock, message, signals, states
+from .exceptions import MaxRetriesExceededError, OperationalError, Retry
+from .message import Event, in_utc, moment
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -65,6 +65,14 @@ class Runnable(Generic[P, R, T]):
     track_started: bool | None = None
     ignore_result: bool | None = None
     store_errors_even_if_ignored: bool | None = None
+    store_eager_result: bool | None = None
+    """Whether eager calls store their results; None means `task_store_eager_result`."""
+    trail: bool = True
+    """Whether the tasks that it calls become the `children` of its result."""
+    resultrepr_maxsize: int = 1024
+    """How many characters of its result the log shows."""
+    Request: Any = None
+    """A subclass of `worker.request.Request`, or its name. The worker calls its hooks."""
     rate_limit: str | float | None = None
     time_limit: float | None = None
     soft_time_limit: float | None = None
@@ -99,6 +107,7 @@ class Runnable(Generic[P, R, T]):
     """The two limits are for each key by itself, of which it says as much as `unique` does."""
 
     MaxRetriesExceededError: ClassVar[type[MaxRetriesExceededError]] = MaxRetriesExceededError
+    OperationalError: ClassVar[type[OperationalError]] = OperationalError
 
     __name__: str
     __wrapped__: Callable[..., Any]
@@ -125,6 +134,25 @@ class Runnable(Generic[P, R, T]):
     def calls_itself(self) -> bool:
         """Whether its class has an `apply_async` of its own, which every call is to go through."""
         return False
+
+    def ignores_result(self, conf: Any) -> bool:
+        """Whether its results are not stored, unless a call asks for them."""
+        return bool(conf.task_ignore_result if self.ignore_result is None else self.ignore_result)
+
+    def is_ignored(self, conf: Any, request: message.Request, state: str) -> bool:
+        """Whether a state of one of its calls is not stored."""
+        said = request.ignore_result
+        ignores = self.ignores_result(conf) if said is None else said
+        if not ignores or state not in states.PROPAGATE_STATES:
+            return ignores
+        stores = self.store_errors_even_if_ignored
+        return not (conf.task_store_errors_even_if_ignored if stores is None else stores)
+
+    def stores_eager_result(self, conf: Any) -> bool:
+        """Whether the results of its eager calls are stored."""
+        stores = self.store_eager_result
+        wanted = conf.task_store_eager_result if stores is None else stores
+        return bool(wanted) and not self.ignores_result(conf)
 
     def apply_async(self, args: Any, kwargs: Any, **options: Any) -> Any:
         """Have a worker run it; `Task` does."""
@@ -181,7 +209,7 @@ class Runnable(Generic[P, R, T]):
     # Within a call
 
     @property
-    def request(self) -> Request:
+    def request(self) -> message.Request:
         """The call that runs now."""
         now = running.get()
         if now is not None and now[0] is self:
@@ -193,8 +221,7 @@ class Runnable(Generic[P, R, T]):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         exc: BaseException | None = None,
-        *,
-        throw: bool = True,
+        throw: bool = True,  # noqa: FBT001, FBT002 - as in Celery
         eta: datetime | None = None,
         countdown: float | None = None,
         max_retries: int | None = None,
@@ -271,7 +298,10 @@ class Runnable(Generic[P, R, T]):
     ) -> None:
         """Tell the caller how far the task is: `update_state(state="PROGRESS", meta={…})`."""
         request = self.request
-        if request.tell is not None and task_id in {None, request.id}:
+        if request.called_directly or task_id not in {None, request.id}:
+            return
+        signals.state_updated.send(self, state=state or "PROGRESS", meta=meta)
+        if request.tell is not None:
             request.tell(state or "PROGRESS", meta)
 
     def progress(self, done: float, of: float | None = None, **more: Any) -> None:
@@ -306,7 +336,7 @@ class Runnable(Generic[P, R, T]):
         """Called when it raised."""
 
     def on_retry(
-        self, exc: BaseException, task_id: str, args: Any, kwargs: Any, einfo: Any
+        self, exc: BaseException | None, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
         """Called when it is to run again."""
 
@@ -327,10 +357,10 @@ _IN_A_REQUEST: Final = {
 _CALL: Final = Runnable.__call__
 
 
-def _direct(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
+def _direct(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> message.Request:
     """Return the call of a task as a function: it has no id, as programs check."""
     id_ = cast("str", None)
-    return Request(task=name, id=id_, args=args, kwargs=kwargs, called_directly=True)
+    return message.Request(task=name, id=id_, args=args, kwargs=kwargs, called_directly=True)
 
 
 _is_async = lru_cache(maxsize=1024)(inspect.iscoroutinefunction)
@@ -349,7 +379,7 @@ class Tasks(Protocol):
         """Return the app's own ones."""
 
 
-running: Final[ContextVar[tuple[Runnable[..., Any, Any], Request] | None]] = ContextVar(
+running: Final[ContextVar[tuple[Runnable[..., Any, Any], message.Request] | None]] = ContextVar(
     "running", default=None
 )
 """The task that this code runs in, with its call."""

@@ -6,6 +6,7 @@ any other, so that a worker, a test and `apply` judge alike.
 
 from __future__ import annotations
 
+import logging
 import time
 import traceback
 from collections.abc import Callable
@@ -29,6 +30,8 @@ from .message import Request
 from .runnable import Runnable
 from .signature import Signature
 from .within import ends, within_task
+
+log = logging.getLogger("leveret.tasks.worker")
 
 AnyTask = Any
 REPLACED: Final = "REPLACED"
@@ -58,12 +61,16 @@ class Ended:
 
 
 class ExceptionInfo:
-    """What Celery's hooks get beside an exception: its text is the traceback."""
+    """The `einfo` of hooks and signals. `traceback` is the text, and `tb` is the object."""
+
+    internal = False
 
     def __init__(self, exception: BaseException, text: str) -> None:
         self.exception = exception
         self.type = type(exception)
         self.traceback = text
+        self.tb = exception.__traceback__
+        self.exc_info = self.type, exception, self.tb
 
     def __str__(self) -> str:
         return self.traceback
@@ -197,8 +204,11 @@ def _returned(task: AnyTask, request: Request, value: object, begun: float) -> E
     try:
         task.on_success(value, request.id, request.args, request.kwargs)
         task.after_return(states.SUCCESS, value, request.id, request.args, request.kwargs, None)
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - as the task itself
-        return _raised(task, request, error, begun)
+    except (Exception, SystemExit) as error:
+        if request.is_eager:
+            return _raised(task, request, error, begun)
+        # The task has done its work, so it must neither fail nor be retried.
+        log.exception("a hook of task %s[%s] raised an exception", request.task, request.id)
     return Ended(states.SUCCESS, value, runtime_s=time.perf_counter() - begun)
 
 
@@ -219,7 +229,7 @@ def _raised(task: AnyTask, request: Request, error: BaseException, begun: float)
     ends[request.id] = state, why, text
     try:
         if isinstance(error, Retry):
-            task.on_retry(why, request.id, request.args, request.kwargs, info)
+            task.on_retry(error.exc, request.id, request.args, request.kwargs, info)
         else:
             task.on_failure(error, request.id, request.args, request.kwargs, info)
             task.after_return(state, error, request.id, request.args, request.kwargs, info)
@@ -241,7 +251,9 @@ def _tried_again(task: AnyTask, request: Request, error: BaseException) -> BaseE
         or isinstance(error, tuple(task.dont_autoretry_for))
     ):
         return error
-    options = {"countdown": task.default_retry_delay, **task.retry_kwargs}
+    options = dict(task.retry_kwargs)
+    if hasattr(task, "override_max_retries"):
+        options["max_retries"] = task.override_max_retries
     if task.retry_backoff:
         options["countdown"] = task.backoff(request.retries)
     try:

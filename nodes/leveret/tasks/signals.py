@@ -56,7 +56,7 @@ class Signal:
         []
     """
 
-    def __init__(self, name: str, *, may_exit: bool = False) -> None:
+    def __init__(self, name: str = "", *, may_exit: bool = False, **_: object) -> None:
         self.name = name
         self._may_exit = may_exit
         self.receivers: tuple[_Connection, ...] = ()
@@ -157,6 +157,8 @@ class Signal:
             answers.append((handler, answer))
         return answers
 
+    send_robust = send
+
 
 class Once(Signal):
     """A signal of an app's start: each handler is called once, and may end the start by raising.
@@ -183,7 +185,7 @@ class Once(Signal):
 # Of who calls. sender: the task's name.
 before_task_publish: Final = Signal("before_task_publish")
 """A message is about to leave: body (args, kwargs, embed), exchange, routing_key, headers,
-properties, declare, retry_policy. What a handler adds to `headers` travels along."""
+properties, declare, retry_policy. Handlers may change `headers`, `properties` and the kwargs."""
 after_task_publish: Final = Signal("after_task_publish")
 """The broker has it: body, exchange, routing_key, headers."""
 
@@ -198,6 +200,8 @@ task_failure: Final = Signal("task_failure")
 """It raised: task_id, exception, args, kwargs, traceback, einfo."""
 task_retry: Final = Signal("task_retry")
 """It is to run again: request, reason, einfo."""
+state_updated: Final = Signal("state_updated")
+"""It has called `update_state`: state, meta. Celery doesn't have this signal."""
 task_internal_error: Final = Signal("task_internal_error")
 """A worker couldn't handle its message. sender: the task's name. task_id, request, exception."""
 

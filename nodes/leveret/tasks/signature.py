@@ -31,6 +31,8 @@ class Caller(Endpoint):
     """An app as signatures know it."""
 
     tasks: Tasks
+    AsyncResult: type[AsyncResult[Any]]
+    """`app.AsyncResult(id)` is the result of the task with that id."""
 
     @abstractmethod
     def call(
@@ -76,10 +78,6 @@ class Caller(Endpoint):
     @abstractmethod
     def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
         """Return the message of one task's call. chain: what comes behind it, the next one last."""
-
-    @abstractmethod
-    def AsyncResult(self, id: str) -> AsyncResult[Any]:  # noqa: A002, N802 - Celery's name
-        """Return the result of the task with that id."""
 
 
 class Stamper(Protocol):
@@ -184,6 +182,17 @@ class Signature(dict[str, Any]):
         """Return the signature that plain values tell, of one task or of several."""
         return signature(told, app=app)
 
+    @classmethod
+    def register_type(cls, name: str | None = None) -> Callable[[Any], Any]:
+        """Return a class decorator: signatures of the subclass keep it when they are sent."""
+
+        def register(kind: Any) -> Any:
+            kind.subtask_type = name or kind.__name__
+            register_kind(kind)
+            return kind
+
+        return register
+
     def read_inner(self) -> None:
         """Make signatures of those in it that are plain values."""
 
@@ -201,6 +210,10 @@ class Signature(dict[str, Any]):
     def type(self) -> Task[..., Any, Any]:
         """The task, if it is registered here."""
         return self.app.tasks[self.task]
+
+    def AsyncResult(self, task_id: str) -> AsyncResult[Any]:  # noqa: N802 - Celery's name
+        """Return the result of a call by its id."""
+        return self.app.AsyncResult(task_id)
 
     def reprcall(self, *args: Any, **kwargs: Any) -> str:
         """Return the call as it would be written, with further arguments."""

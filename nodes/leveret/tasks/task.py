@@ -6,11 +6,13 @@ trio or asyncio; an editor knows the arguments of all three.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from .canvas import chain, chunks, group, xmap, xstarmap
+from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
 from .context import Context, RequestStack
 from .current import current_app
 from .eager import run_here
@@ -81,8 +83,29 @@ class Task(Runnable[P, R, T]):
 
     @property
     def calls_itself(self) -> bool:
-        """Whether its class has an `apply_async` of its own, which every call is to go through."""
-        return type(self).apply_async is not _APPLY_ASYNC
+        """Whether every call must go through `apply_async`, because a program has replaced it.
+
+        That is also so if the program has replaced the app's `send_task`.
+        """
+        own = getattr(self.apply_async, "__func__", None)
+        return own is not _APPLY_ASYNC or self.app.has_own_send_task
+
+    def set_option(self, name: str, value: object) -> None:
+        """Set an attribute. A function that replaces a method (`on_failure`) gets `self`."""
+        method = getattr(Task, name, None)
+        if inspect.isfunction(value) and inspect.isfunction(method):
+            own, wanted = (
+                list(inspect.signature(value).parameters),
+                inspect.signature(method).parameters,
+            )
+            # Earlier versions passed no `self`, so a function without room for it gets none.
+            if own[:1] in (["self"], ["task"]) or len(own) >= len(wanted):
+                value = MethodType(value, self)
+        setattr(self, name, value)
+
+    @classmethod
+    def on_bound(cls, app: App) -> None:
+        """Called when the task is added to an app."""
 
     def __repr__(self) -> str:
         return f"<@task: {self.name} of {self._app.main if self._app else 'any app'}>"
@@ -126,6 +149,9 @@ class Task(Runnable[P, R, T]):
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
+        if self.app.has_own_send_task:
+            options.setdefault("ignore_result", self.ignores_result(self.app.conf))
+            return self.app.send_task(self.name, args, kwargs, **options)
         call = self.signature(args, kwargs)
         call.is_through = True
         return cast("AsyncResult[T]", self.app.call(call, **options))
@@ -266,7 +292,7 @@ class Task(Runnable[P, R, T]):
             raise ImproperlyConfigured("A signature replacing a task must not be part of a chord")
         if isinstance(sig, chain) and not sig.tasks:
             raise ImproperlyConfigured("Cannot replace with an empty chain")
-        if isinstance(sig, group):
+        if ends_in_group(sig):
             sig = sig | Signature("celery.accumulate", (), {"index": 0}, app=self._app)
         self.on_replace(sig)
 
@@ -337,7 +363,7 @@ def made(function: Callable[..., Any], options: Mapping[str, Any]) -> Task[..., 
     task.__name__ = function.__name__
     task.__wrapped__ = function
     for option, value in options.items():
-        setattr(task, option, value)
+        task.set_option(option, value)
     task.__init__()  # type: ignore[misc]  # last, so that a constructor of its own finds all of it
     return task
 

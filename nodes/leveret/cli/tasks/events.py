@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from contextlib import aclosing, suppress
 from datetime import datetime
@@ -17,7 +18,8 @@ from rich.text import Text
 
 from leveret.cli.figures import short_count
 from leveret.cli.local.terminal import pressed_keys
-from leveret.cli.tasks.app import in_words, of_the_project, with_app
+from leveret.cli.tasks.app import in_words, log_to, of_the_project, with_app
+from leveret.cli.tasks.daemon import daemon_options, held_by, start_daemon
 from leveret.client import connect
 from leveret.node.visible import visible
 from leveret.tasks import App, states
@@ -61,6 +63,7 @@ _BAR: Final = 12
 @click.option(
     "-E", "--enable", is_flag=True, help="First make the workers send events about their tasks."
 )
+@daemon_options
 def events(
     app: App,
     camera: str | None,
@@ -76,7 +79,11 @@ def events(
     To see tasks, start the workers with -E, or use -E here. In the live view, press `f` to see only
     failures, and `q` to quit. Workers of Celery are shown, too.
     """
-    with suppress(KeyboardInterrupt), in_words():  # Ctrl-C is how to end it
+    pid_path, log_path = start_daemon("events")
+    if log_path is not None:
+        log_to("info", log_path)
+    # Ctrl-C is how to end it.
+    with suppress(KeyboardInterrupt), held_by(pid_path, os.getpid()), in_words():
         if enable:
             app.control.enable_events()
         if camera:

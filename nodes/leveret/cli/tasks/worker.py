@@ -33,7 +33,7 @@ from leveret.tasks import App, signals
 from leveret.tasks.app import ALSO, URLS
 from leveret.tasks.beat import Beat
 from leveret.tasks.endpoint.native import patient
-from leveret.tasks.endpoint.urls import check_backend, store_of
+from leveret.tasks.endpoint.urls import DJANGO_DB, check_backend, store_of
 from leveret.tasks.finding import place_of
 from leveret.tasks.worker import Worker
 from leveret.tasks.worker.pools import PROCESSES, THREADS
@@ -377,7 +377,7 @@ def _warn(app: App, *, pool: str) -> None:
     """Tell of settings that do not do what somebody expects of them."""
     store = store_of(app.conf.result_backend)
     if store is not None:
-        if store == "django-db":
+        if store == DJANGO_DB:
             log.info("results are stored in the broker and in the tables of django-celery-results")
         else:
             log.info("results are stored in the broker: result_backend=%s has no effect", store)

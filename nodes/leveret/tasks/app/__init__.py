@@ -11,7 +11,7 @@ from leveret.tasks.current import (
     push_current_task,
 )
 
-from .base import ALSO, MAIN, URLS, App, AppPickler, periodic_task, shared_task
+from .base import ALSO, MAIN, URLS, App, AppPickler, Celery, periodic_task, shared_task
 
 __all__ = [
     "ALSO",
@@ -31,7 +31,6 @@ __all__ = [
     "shared_task",
 ]
 
-Celery = App
 default_app = current_app
 
 

@@ -12,8 +12,9 @@ import os
 import platform
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from importlib.metadata import version
 from types import SimpleNamespace
 from typing import (
@@ -117,6 +118,7 @@ class App(Producer):
     """
 
     task_cls: type[Task[..., Any, Any]] = Task
+    finalized = False
     tasks: TaskRegistry
 
     def __init__(
@@ -130,11 +132,13 @@ class App(Producer):
         namespace: str | None = None,
         set_as_current: bool = True,
         task_cls: type[Task[..., Any, Any]] | str | None = None,
+        strict_typing: bool = True,
         **settings: Any,
     ) -> None:
         super().__init__(main, Configuration(lambda: self.on_configure.send(self)))
-        if task_cls is not None:
-            self.task_cls = named(task_cls) if isinstance(task_cls, str) else task_cls
+        kind = task_cls or self.task_cls  # a subclass may name it, too
+        self.task_cls = named(kind) if isinstance(kind, str) else kind
+        self.strict_typing = strict_typing
         self.on_configure = Once("on_configure")
         """Sent before the configuration is read, or a worker starts: the place to add to it."""
         self.tasks = TaskRegistry(_shared)
@@ -167,8 +171,7 @@ class App(Producer):
         for name, function in STANDARD.items():
             self.task(name=name, bind=True)(function)
         if set_as_current:
-            set_current(self, if_none=True)
-            self._own_shared()
+            self.set_current()
 
     def start(self, argv: Sequence[str] | None = None) -> None:
         """Run the command line for this app: `python tasks.py worker -l info`; never returns."""
@@ -179,6 +182,18 @@ class App(Producer):
     def worker_main(self, argv: Sequence[str] = ("worker",)) -> None:
         """Run a worker of this app, with options as on the command line; never returns."""
         self.start(argv)
+
+    def Worker(self, **options: object) -> Any:  # noqa: N802 - Celery's name
+        """Return a worker, which runs when you call its `start`."""
+        return named("leveret.tasks.apps.worker:Worker")(**{"app": self, **options})
+
+    def WorkController(self, **options: object) -> Any:  # noqa: N802 - likewise
+        """Return a worker that leaves the log and the signals to your program."""
+        return named("leveret.tasks.worker:WorkController")(**{"app": self, **options})
+
+    def Beat(self, **options: object) -> Any:  # noqa: N802 - likewise
+        """Return a scheduler, which runs when you call its `run`."""
+        return named("leveret.tasks.apps.beat:Beat")(**{"app": self, **options})
 
     def set_current(self) -> None:
         """Have shared tasks belong to this app."""
@@ -198,6 +213,7 @@ class App(Producer):
 
     def finalize(self, **_: object) -> None:
         """Call who waits for the app to be complete, as a worker does when it has its modules."""
+        self.finalized = True
         self._take_others()
         self.on_configure.send(self)
         self.on_after_finalize.send(self)
@@ -224,9 +240,22 @@ class App(Producer):
             return Connection(url, **options)
         return Connection(self.broker_urls(), opened=self.link.channel)
 
-    connection_for_read = connection_for_write = connection_or_acquire = connection
+    connection_for_read = connection_for_write = broker_connection = connection
+
+    def connection_or_acquire(self, connection: Connection | None = None, **_: object) -> Any:
+        """Return a connection for a `with` block: the given one, which stays open, or the app's."""
+        return self.connection() if connection is None else nullcontext(connection)
+
+    def producer_or_acquire(self, producer: Any = None) -> Any:
+        """Return a producer for a `with` block: the given one, or the app's."""
+        return producer or self.connection().Producer()
 
     @property
+    def pool(self) -> SimpleNamespace:
+        """What gives a connection: `with app.pool.acquire() as connection`."""
+        return SimpleNamespace(acquire=lambda *_, **__: self.connection())
+
+    @cached_property
     def backend(self) -> Backend:
         """Results by the methods of Celery's backends."""
         return Backend(self)
@@ -241,6 +270,8 @@ class App(Producer):
     def current_task(self) -> Any:
         """The task that runs here, None outside of one."""
         return current_task()
+
+    current_worker_task = current_task
 
     @property
     def log(self) -> SimpleNamespace:
@@ -281,6 +312,10 @@ class App(Producer):
             except ImportError:
                 if not silent:
                     raise
+
+    def add_defaults(self, source: object) -> None:
+        """Take settings that nothing else sets from a mapping, or a function that returns one."""
+        self.conf.add_defaults(source)
 
     def config_from_envvar(self, name: str, *, silent: bool = False, force: bool = False) -> None:
         """Take settings from the module that an environment variable names."""
@@ -434,11 +469,14 @@ class App(Producer):
         if found is not None:
             return found
         task._app = self
+        if not self.strict_typing and "typing" not in vars(task):
+            task.typing = False
         if "task_annotations" in self.conf._set:
             self._annotate(task)
         else:  # they may be in a source, which isn't read for this
             self.conf.when_read(partial(self._annotate, task))
         self.tasks[task.name] = task
+        task.on_bound(self)
         return task
 
     def register_task(self, task: Task[..., Any, Any] | type[Task[..., Any, Any]]) -> Any:
@@ -497,7 +535,10 @@ class App(Producer):
                 )
             for option, value in found.items():
                 name = option.removeprefix("@")
-                setattr(task, name, value if name == option else value(getattr(task, name)))
+                if name == option:
+                    task.set_option(name, value)
+                else:
+                    setattr(task, name, value(getattr(task, name)))
 
     def apply(
         self, task: Signature, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -514,6 +555,9 @@ class App(Producer):
     def Task(self, kind: type[Task[..., Any, Any]]) -> None:  # noqa: N802 - likewise
         self.task_cls = kind
         self._own_shared()
+
+
+Celery = App
 
 
 class AppPickler:

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from leveret.tasks.control import Control, Inspect
+from leveret.tasks.control import Control, Inspect, flatten_reply
 
-__all__ = ["Control", "Inspect"]
+__all__ = ["Control", "Inspect", "flatten_reply"]

@@ -8,15 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.tasks import content, states
+from leveret.tasks.configuration import named
 from leveret.tasks.current import current_task
+from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
 from leveret.tasks.exceptions import TaskRevokedError, TimeoutError, rebuilt  # noqa: A004
+from leveret.tasks.result import result_from_tuple
 from leveret.tasks.running import told
 
 if TYPE_CHECKING:
     from leveret.tasks import App
+
+SAVED: Final = "SAVED"
+"""The state of a saved group. It isn't a final state, so the group can be saved again."""
 
 get_current_task = current_task._get_current_object
 
@@ -28,6 +34,7 @@ class Backend:
     """
 
     READY_STATES = states.READY_STATES
+    UNREADY_STATES = states.UNREADY_STATES
     EXCEPTION_STATES = states.EXCEPTION_STATES
     TimeoutError = TimeoutError
     supports_autoexpire = True
@@ -112,8 +119,7 @@ class Backend:
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, **_: Any
     ) -> Any:
-        del traceback
-        self.app.keep_result(task_id, result, state)
+        self.app.keep_result(task_id, result, state, traceback)
         return result
 
     def mark_as_started(self, task_id: str, **meta: Any) -> Any:
@@ -177,10 +183,41 @@ class Backend:
     def _forget(self, task_id: str) -> None:
         self.app.replies.forget(task_id)
 
+    # Groups
+
+    def save_group(self, group_id: str, result: Any) -> Any:
+        """Store which results a group has."""
+        return self._save_group(group_id, result)
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        self.app.keep_result(group_id, None if result is None else result.as_tuple(), SAVED)
+        if store_of(self.app.conf.result_backend) == DJANGO_DB:
+            named("leveret.tasks.django.worker:store_group")(self.app, group_id, result)
+        return result
+
+    def restore_group(self, group_id: str, **_: object) -> Any:
+        """Return the result of a saved group, or None."""
+        return (self._restore_group(group_id) or {}).get("result")
+
+    def _restore_group(self, group_id: str) -> dict[str, Any] | None:
+        found = self.app.look_up(group_id).result
+        is_group = isinstance(found, list | tuple)
+        return {"result": result_from_tuple(found, self.app)} if is_group else None
+
+    def delete_group(self, group_id: str) -> None:
+        """Undo `save_group`."""
+        self._delete_group(group_id)
+
+    def _delete_group(self, group_id: str) -> None:
+        self._save_group(group_id, None)
+
     def cleanup(self) -> None:
         """Remove what has expired; the broker does that by itself."""
         for clean in self.app.cleanups:
             clean()
+
+    def ensure_chords_allowed(self) -> None:
+        """Do nothing, because chords need only the broker."""
 
     def process_cleanup(self) -> None:
         """Nothing is left over in a process."""

@@ -114,10 +114,7 @@ def freezing(task: Signature, app: Caller, reply_to: str | None) -> Slices[AnyRe
 def _is_ignored(task: Signature, app: Caller) -> bool:
     """Whether nobody is to be told what a task gives, unless the call says so."""
     known = app.tasks.find(task.task)
-    if known is None:
-        return False
-    ignores = known.ignore_result
-    return bool(app.conf.task_ignore_result if ignores is None else ignores)
+    return known is not None and known.ignores_result(app.conf)
 
 
 def _each(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
-from typing import Any
+from typing import Any, Final, TypeVar, cast
 
 from leveret.tasks.canvas import chunks
+from leveret.tasks.configuration import Configuration
 from leveret.tasks.control import Control
 from leveret.tasks.current import running
 from leveret.tasks.endpoint.awaiting import in_thread, in_turns
@@ -21,6 +22,8 @@ from .planning import Slices, freeze, freezing, gathering, planning, whole
 from .publishing import message_of, noted, tell_monitors
 from .unique import Key
 
+T = TypeVar("T")
+
 
 def _parent() -> Request | None:
     """The call in which this code runs."""
@@ -28,10 +31,28 @@ def _parent() -> Request | None:
     return None if now is None or now[1].called_directly else now[1]
 
 
+def _add_child(result: AnyResult, options: Mapping[str, Any]) -> None:
+    """Add a result to the children of the task that is running, if it wants that."""
+    now = running.get()
+    if now is not None and now[0].trail and options.get("add_to_parent", True):
+        now[1].children.append(result.as_tuple())
+
+
 class Producer(Caller):
     """What an app does with signatures. `App` adds the tasks and the configuration."""
 
     control: Control
+
+    def __init__(self, main: str | None, conf: Configuration) -> None:
+        super().__init__(main, conf)
+        self.AsyncResult = self.subclass_with_self(AsyncResult)
+        self.GroupResult: type[GroupResult[Any]] = self.subclass_with_self(GroupResult)
+        self.ResultSet: type[ResultSet[Any]] = self.subclass_with_self(ResultSet)
+
+    def subclass_with_self(self, kind: type[T], **attributes: object) -> type[T]:
+        """Return a subclass whose attribute `app` is this app."""
+        attributes |= {"app": self, "__module__": kind.__module__, "__doc__": kind.__doc__}
+        return cast("type[T]", type(kind.__name__, (kind,), attributes))
 
     def _batch(
         self,
@@ -51,8 +72,8 @@ class Producer(Caller):
         if result is not None:
             parent = _parent() if around is None else None
             family = {} if parent is None else self._family(parent, task.options)
-            if parent is not None and options.get("add_to_parent", True):
-                parent.children.append(result.as_tuple())
+            if parent is not None:
+                _add_child(result, options)
             yield from planning(batch, task, self, args, kwargs, family)
             if around is None and unique.is_wanted(self, task):
                 key = unique.key_of(self, batch, task)
@@ -82,8 +103,8 @@ class Producer(Caller):
         family = {} if parent is None else self._family(parent, options)
         said = {**options, **family}
         result = coming.call(self, tasks, deepcopy(body), args or (), kwargs, said, reply_to)
-        if parent is not None and options.get("add_to_parent", True):
-            parent.children.append(result.as_tuple())
+        if parent is not None:
+            _add_child(result, options)
         return result
 
     def frozen(self, task: Signature) -> Any:
@@ -147,26 +168,19 @@ class Producer(Caller):
         """Call a task by its name; it need not be known here."""
         given = {"countdown": countdown, "eta": eta, "task_id": task_id}
         options.update((name, value) for name, value in given.items() if value is not None)
-        task = Signature(name, args, kwargs, app=self)
+        task = Signature(name, args, kwargs, app=self, ignore_result=False)
         task.is_through = True
         found: AsyncResult[Any] = self.call(task, **options)
         return found
 
+    @property
+    def has_own_send_task(self) -> bool:
+        """Whether a subclass or a test has replaced `send_task`, so that calls must use it."""
+        return getattr(self.send_task, "__func__", None) is not _SEND_TASK
+
     def signature(self, *args: Any, **options: Any) -> Signature:
         """Return a signature of this app, see `signature`."""
         return signature(*args, **{"app": self, **options})
-
-    def AsyncResult(self, id: str, **options: Any) -> AsyncResult[Any]:  # noqa: A002, N802 - Celery's name
-        """Return the result of the task with that id."""
-        return AsyncResult(id, app=self, **options)
-
-    def GroupResult(self, id: str, results: Iterable[AnyResult] = ()) -> GroupResult[Any]:  # noqa: A002, N802 - Celery's name
-        """Return the results of a group under an id."""
-        return GroupResult(id, results, app=self)
-
-    def ResultSet(self, results: Iterable[AnyResult]) -> ResultSet[Any]:  # noqa: N802 - Celery's name
-        """Return several results as one."""
-        return ResultSet(results, app=self)
 
     def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
         """Return the message of one task's call.
@@ -175,3 +189,6 @@ class Producer(Caller):
             TypeError, ValueError: an argument has no form in the serializer; an option is wrong.
         """
         return message_of(self, task, chain)
+
+
+_SEND_TASK: Final = Producer.send_task

@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Any, Final
 
 from leveret.client import Properties
-from leveret.tasks import clock, message
+from leveret.tasks import clock, content, message
 from leveret.tasks.endpoint.batch import Batch, Outgoing
 from leveret.tasks.message import Request
 from leveret.tasks.routing import Exchange, Queue
@@ -23,6 +23,8 @@ from .options import OF_THE_TASK, PROPERTIES, checked, delivery_mode
 
 _TOLD: Final = ("root_id", "parent_id", "retries", "eta", "expires")
 """Headers of a task's message that its event has, too."""
+_CHANGEABLE: Final = ("correlation_id", "reply_to", "priority", "delivery_mode", *PROPERTIES)
+"""The properties that handlers of `before_task_publish` see, and may change."""
 
 
 def message_of(app: Caller, task: Signature, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
@@ -108,33 +110,42 @@ def _origin(pid: int) -> str:
     return f"gen{pid}@{socket.gethostname()}"
 
 
-def _body(request: Request) -> tuple[Any, Any, dict[str, Any]]:
-    """The body of a task's message before it is written."""
-    embed = {
-        "callbacks": request.callbacks,
-        "errbacks": request.errbacks,
-        "chain": request.chain,
-        "chord": request.chord,
-    }
-    return request.args, request.kwargs, embed
+class _Properties(dict[str, Any]):
+    """The properties of a message, for signal handlers: as items, and also as attributes."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in Properties.__slots__:
+            raise AttributeError(name)
+        return self.get(name)
+
+    __setattr__ = dict.__setitem__
 
 
 def about_to_leave(request: Request, outgoing: Outgoing) -> Outgoing:
-    """Let handlers see a task's message; what they change in its headers is sent."""
-    if before_task_publish.receivers:
-        headers = outgoing.properties.headers
-        outgoing.properties.headers = {**message.silent_headers(), **(headers or {})}
-        before_task_publish.send(
-            request.task,
-            body=_body(request),
-            exchange=outgoing.exchange,
-            routing_key=outgoing.routing_key,
-            headers=outgoing.properties.headers,
-            properties=outgoing.properties,
-            declare=[outgoing.queue] if outgoing.queue is not None else [],
-            retry_policy=None,
-        )
-    return outgoing
+    """Send `before_task_publish`, and return the message with the changes of its handlers."""
+    if not before_task_publish.receivers:
+        return outgoing
+    sent = outgoing.properties
+    headers = sent.headers = {**message.silent_headers(), **(sent.headers or {})}
+    before = {name: value for name in _CHANGEABLE if (value := getattr(sent, name)) is not None}
+    properties, body = _Properties(before), message.body_of(request)
+    before_task_publish.send(
+        request.task,
+        body=tuple(body),
+        exchange=outgoing.exchange,
+        routing_key=outgoing.routing_key,
+        headers=headers,
+        properties=properties,
+        declare=[outgoing.queue] if outgoing.queue is not None else [],
+        retry_policy=None,
+    )
+    for name, value in checked(properties).items():
+        if name in _CHANGEABLE:
+            setattr(sent, name, value)
+    written = content.encode(body, sent.content_type or "json").body
+    if "compression" in headers:
+        written = content.compress(written, str(headers["compression"]))[1]
+    return Outgoing(outgoing.exchange, outgoing.routing_key, sent, written, outgoing.queue)
 
 
 def tell_monitors(app: Caller, batch: Batch) -> None:
@@ -200,7 +211,7 @@ def _tell(messages: Iterable[Outgoing]) -> None:
             request = message.decode(properties, outgoing.body, kind)
             after_task_publish.send(
                 request.task,
-                body=_body(request),
+                body=tuple(message.body_of(request)),
                 exchange=outgoing.exchange,
                 routing_key=outgoing.routing_key,
                 headers=properties.headers,

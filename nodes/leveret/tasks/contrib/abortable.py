@@ -49,7 +49,7 @@ class AbortableTask(Task[P, R, T]):
     def apply_async(self, *args: Any, **options: Any) -> Any:
         """Do as `Task.apply_async`; the result can be aborted."""
         made = super().apply_async(*args, **options)
-        return self.AsyncResult(made.id) if type(made) is AsyncResult else made
+        return self.AsyncResult(made.id) if type(made) is self.app.AsyncResult else made
 
     def is_aborted(self, *, task_id: str | None = None) -> bool:
         """Whether the call that runs is wanted no more. This asks the broker."""

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from leveret.tasks import current
+
 from .testing.app import TestApp, setup_default_app
 from .testing.worker import start_worker
 
@@ -104,7 +106,7 @@ def _app(
     settings = {**config, **(mark.kwargs if mark else {}), "broker_url": url}
     app = TestApp(config=settings, **{**parameters, "broker": url})
     with setup_default_app(app, use_trap=use_trap):
-        if not use_trap:
+        if not use_trap and not current._apps:  # as in Celery, the project's app stays current
             app.set_current()
         yield app
 
@@ -122,6 +124,8 @@ def celery_session_app(
 ) -> Generator[App]:
     """One app for all tests."""
     with _app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
+        if not use_celery_app_trap:
+            app.set_current()
         yield app
 
 
@@ -133,7 +137,7 @@ def celery_app(
     *,
     use_celery_app_trap: bool,
 ) -> Generator[App]:
-    """An app for a test, which is the current one meanwhile."""
+    """An app for a test."""
     with _app(request, celery_config, celery_parameters, use_trap=use_celery_app_trap) as app:
         yield app
 

@@ -16,17 +16,18 @@ from django.db import close_old_connections
 from django.db.models.functions import Now
 
 from leveret.tasks import content, signals, states
+from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
 from leveret.tasks.running import told
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App
     from leveret.tasks.message import Request
+    from leveret.tasks.result import GroupResult
     from leveret.tasks.task import Task
 
 log = logging.getLogger("leveret.tasks")
 
 TABLES: Final = "django_celery_results"
-STORE: Final = "django-db"
 SKIP_CHECKS: Final = "CELERY_SKIP_CHECKS"
 """The environment variable that `--skip-checks` sets."""
 _beside: Final = ThreadPoolExecutor(1, "leveret.tasks django-db")
@@ -40,16 +41,32 @@ def prepare(app: App) -> None:
         run_checks()
     for signal in (signals.task_prerun, signals.task_postrun):
         signal.connect(_close, dispatch_uid="leveret.tasks.django")
-    if str(app.conf.result_backend).partition(":")[0] != STORE:
-        return
+    if store_of(app.conf.result_backend) == DJANGO_DB:
+        fill_tables(app)
+
+
+def fill_tables(app: App) -> None:
+    """Write the results of this process into the tables of django-celery-results from now on."""
     if not apps.is_installed(TABLES):
         log.warning(
             "result_backend is %s, but INSTALLED_APPS does not contain %s; add it there",
-            STORE,
+            DJANGO_DB,
             TABLES,
         )
         return
     _Results(app).connect()
+
+
+def store_group(app: App, group_id: str, result: GroupResult[Any] | None) -> None:
+    """Write a saved group into the table of groups, or delete it there if `result` is None."""
+    if not apps.is_installed(TABLES):
+        return
+    groups = apps.get_model(TABLES, "GroupResult").objects
+    if result is None:
+        groups.delete_group(group_id)
+    else:
+        kind, encoding, text = _written(result.as_tuple(), app.conf.result_serializer)
+        groups.store_group_result(kind, encoding, group_id, text)
 
 
 def _close(sender: object, **_: object) -> None:
@@ -70,6 +87,7 @@ class _Results:
         self._app.cleanups = [self._clean]
         for signal, handler in (
             (signals.task_prerun, self._started),
+            (signals.state_updated, self._updated),
             (signals.task_success, self._succeeded),
             (signals.task_failure, self._failed),
             (signals.task_retry, self._retried),
@@ -78,13 +96,17 @@ class _Results:
             signal.connect(handler, weak=False, dispatch_uid=f"leveret.tasks.django {signal.name}")
 
     def _clean(self) -> None:
-        found = apps.get_model(TABLES, "TaskResult").objects
-        found.delete_expired(timedelta(seconds=self._app.conf.result_expires))
+        for model in ("TaskResult", "GroupResult"):
+            found = apps.get_model(TABLES, model).objects
+            found.delete_expired(timedelta(seconds=self._app.conf.result_expires))
 
     def _started(self, sender: Task[..., Any, Any], **_: object) -> None:
         tracked = sender.track_started
         if self._app.conf.task_track_started if tracked is None else tracked:
             self._take(sender, sender.request, states.STARTED, None, date_started=Now())
+
+    def _updated(self, sender: Task[..., Any, Any], state: str, meta: object, **_: object) -> None:
+        self._take(sender, sender.request, state, meta)
 
     def _succeeded(self, sender: Task[..., Any, Any], result: object, **_: object) -> None:
         self._take(sender, sender.request, states.SUCCESS, result)
@@ -108,8 +130,9 @@ class _Results:
     ) -> None:
         """Write a state, unless the task's results are ignored."""
         conf = self._app.conf
-        ignores = conf.task_ignore_result if task.ignore_result is None else task.ignore_result
-        if request.is_eager or request.ignore_result or ignores:
+        if request.is_eager and not task.stores_eager_result(conf):
+            return
+        if task.is_ignored(conf, request, state):
             return
         serializer = conf.result_serializer
         kind, encoding, result = _written(value, serializer)

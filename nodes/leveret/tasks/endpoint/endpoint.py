@@ -205,7 +205,9 @@ class Endpoint:
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
 
-    def keep_result(self, id_: str, value: object, state: str = states.SUCCESS) -> None:
+    def keep_result(
+        self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
+    ) -> None:
         """Have the broker keep a value as if it were the result of a task.
 
         Raises:
@@ -216,10 +218,13 @@ class Endpoint:
             raise ImproperlyConfigured(
                 "this app does not store results: create the app with backend='rpc://'"
             )
-        meta = Meta(id_, state, value)
-        self.replies.take(meta)
+        meta = Meta(id_, state, value, traceback)
+        outgoing = stated(meta, to, id_, self.conf.result_serializer)
+        # The task of another process may have ended already, and then that state counts.
+        if to != STREAM or id_[-12:] == process_mark():
+            self.replies.take(meta, (outgoing.properties.headers or {})[TOLD_AT])
         batch = Batch()
-        batch.messages.append(stated(meta, to, id_, self.conf.result_serializer))
+        batch.messages.append(outgoing)
         self._send(batch)
 
     # Sending

@@ -173,8 +173,12 @@ class Replies:
             old = self._known.get(meta.task_id)
             if old is not None and (old.is_ready or meta.status == states.PENDING):
                 return
+            history = [] if old is None else old.history
+            if (meta.status, now) in history[:-1]:
+                return  # each look at the task of another process reads its states from the start
             meta.extended = meta.extended or (old.extended if old is not None else {})
-            meta.history = [*(old.history if old is not None else ()), (meta.status, now)]
+            is_known = history[-1:] == [(meta.status, now)]
+            meta.history = history if is_known else [*history, (meta.status, now)]
             if meta.is_ready:
                 meta.date_done = now
             self._known[meta.task_id] = meta

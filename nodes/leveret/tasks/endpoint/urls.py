@@ -24,6 +24,8 @@ _STORES: Final = frozenset(
 )
 """Stores that a project may name, because Celery has them."""
 
+DJANGO_DB: Final = "django-db"
+
 _TLS: Final = {
     "ca_certs": "cacertfile",
     "certfile": "certfile",
@@ -121,6 +123,8 @@ def store_of(written: object) -> str | None:
     scheme = str(written or "rpc").partition(":")[0].lower()
     if scheme in _REPLIES:
         return None
+    if re.match(r"django_celery_results\..*\bDatabaseBackend$", str(written)):
+        return DJANGO_DB
     if scheme.partition("+")[0] not in _STORES and "." not in scheme:  # or a class by its name
         raise ImproperlyConfigured(
             f"Leveret does not support the result_backend {scheme!r}. Set it to 'rpc://' to keep "

@@ -51,7 +51,7 @@ VERBS: Final[dict[str, Verb]] = {}
 MARK: Final = "mark"
 """The header by which a worker finds the end of what was revoked before its start."""
 _OF_KOMBU: Final = (
-    *("binding_arguments", "bindings", "consumer_arguments", "expires", "max_length"),
+    *("binding_arguments", "consumer_arguments", "expires", "max_length"),
     *("max_length_bytes", "message_ttl", "no_declare"),
 )
 """What kombu tells of a queue beside, so that monitors look for it."""
@@ -263,11 +263,10 @@ def active_queues(worker: Controlled, _said: dict[str, Any]) -> object:
         {
             **dict.fromkeys(_OF_KOMBU),
             "name": queue.name,
-            "exchange": {"name": queue.exchange.name, "type": queue.exchange.type}
-            if queue.exchange is not None
-            else None,
+            "bindings": [],
+            "exchange": queue.exchange and _described(queue.exchange),
             "routing_key": queue.routing_key,
-            "queue_arguments": dict(queue.queue_arguments),
+            "queue_arguments": dict(queue.queue_arguments) or None,
             "durable": queue.durable,
             "exclusive": queue.exclusive,
             "auto_delete": queue.auto_delete,
@@ -279,6 +278,12 @@ def active_queues(worker: Controlled, _said: dict[str, Any]) -> object:
     ]
 
 
+def _described(exchange: Exchange) -> dict[str, Any]:
+    """Return an exchange as kombu describes it."""
+    arguments = dict(exchange.arguments) or None
+    return {**vars(exchange), "arguments": arguments, "no_declare": False, "passive": False}
+
+
 @verb
 def stats(worker: Controlled, _said: dict[str, Any]) -> object:
     """Counts, and what it uses of its machine."""
@@ -288,7 +293,11 @@ def stats(worker: Controlled, _said: dict[str, Any]) -> object:
         "pid": worker.pid,
         "clock": str(worker.events.clock.value),
         "uptime": round(time.monotonic() - worker.started_at),
-        "pool": {"implementation": "leveret.tasks", "max-concurrency": worker.concurrency},
+        "pool": {
+            "implementation": "leveret.tasks",
+            "max-concurrency": worker.concurrency,
+            "processes": worker.task_pids,
+        },
         "broker": {"transport": "amqp"},
         "prefetch_count": worker.prefetch_count,
         "rusage": {"utime": used.ru_utime, "stime": used.ru_stime, "maxrss": used.ru_maxrss},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -72,6 +73,12 @@ class Controlled:
         if app.conf.is_set("worker_prefetch_multiplier"):
             multiplier = app.conf.worker_prefetch_multiplier or None
         self._credit = Credit(concurrency, multiplier=multiplier)
+
+    @property
+    def task_pids(self) -> list[int]:
+        """The processes that run tasks."""
+        own = [os.getpid()] if self._pools.runs_here else []
+        return own + ([] if self._processes is None else self._processes.pids)
 
     def stop(self) -> None:
         """Take no more messages; `run` returns when the running tasks have ended."""

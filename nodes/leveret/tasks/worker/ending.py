@@ -30,6 +30,7 @@ from leveret.tasks.endpoint.postbox import STREAM
 from leveret.tasks.endpoint.replies import RAN_AS, RAN_FOR, RAN_ON, Meta, stated
 from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.ids import new_id
+from leveret.tasks.runnable import Runnable
 from leveret.tasks.running import REPLACED, Ended, told
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import routed
@@ -59,6 +60,8 @@ AGAIN_MAX_S: Final = 30.0
 REPLY_S: Final = 60.0
 """How long a result is offered to a queue of who called, which may be gone with its node."""
 
+_ANY: Final = Runnable[..., Any, Any]()
+"""Stands in for a task that is not registered here."""
 _FOR_GOOD: Final = (PreconditionFailed, AccessRefused)
 """Refusals that another run of the task would meet, too: its messages are too large, or their queue
 exists with other arguments."""
@@ -182,6 +185,8 @@ class Endings:
         elif ended.state == states.RETRY:
             batch.messages.append(self._again(request, ended.value))
             add_last(ended.state, told(ended.value), ended.traceback)
+        elif ended.state == states.IGNORED and request.failure is not None:
+            add_last(*request.failure)
         elif ended.state == REPLACED:
             self._replace(batch, request, ended.value.sig, family)
         elif ended.state in states.PROPAGATE_STATES:
@@ -410,7 +415,7 @@ class Endings:
 
         ends: the task is over with it, and does not run if it is given again. ran_s: after so long.
         """
-        if request.reply_to is None or self._is_ignored(request, task, state):
+        if request.reply_to is None or (task or _ANY).is_ignored(self._app.conf, request, state):
             return
         meta = Meta(request.id, state, value, traceback, request.children)
         if self._app.conf.result_extended:
@@ -444,15 +449,6 @@ class Endings:
             meta.extended = {}
             outgoing = write()
         batch.messages += routed(outgoing, request.id, meta.status)
-
-    def _is_ignored(self, request: Request, task: Task[..., Any, Any] | None, state: str) -> bool:
-        conf = self._app.conf
-        said = (request.ignore_result, None if task is None else task.ignore_result)
-        ignores = next((one for one in said if one is not None), conf.task_ignore_result)
-        if not ignores or state not in states.PROPAGATE_STATES:
-            return ignores
-        stores = None if task is None else task.store_errors_even_if_ignored
-        return not (conf.task_store_errors_even_if_ignored if stores is None else stores)
 
 
 def _is_reply(outgoing: Outgoing) -> bool:

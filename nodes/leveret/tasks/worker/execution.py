@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import signal
 import time
 from contextlib import nullcontext, suppress
 from typing import Any, Final
@@ -17,7 +18,7 @@ import trio
 
 from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Message
 from leveret.tasks import clock, content, message, signals, states
-from leveret.tasks.app import App
+from leveret.tasks.app import App, trace
 from leveret.tasks.endpoint.keys import HEADER
 from leveret.tasks.endpoint.native import TrioLink
 from leveret.tasks.exceptions import (
@@ -32,11 +33,12 @@ from leveret.tasks.message import Event, Request
 from leveret.tasks.running import Ended, run
 from leveret.tasks.task import Task
 
+from . import lanes
 from .answers import Answers
 from .claims import Claims
 from .credit import Credit
 from .ending import Endings
-from .events import EXPIRED, REPR_MAX, TERMINATED, Events
+from .events import EXPIRED, TERMINATED, Events
 from .finished import Finished
 from .holding import GivenBack, Holding
 from .keys import Keys
@@ -46,6 +48,7 @@ from .postponing import later_s, postpone
 from .rate import Pace
 from .record import Record
 from .registry import Registry
+from .request import accepted, finished
 from .suspects import RUNS_MAX, Caution
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -211,7 +214,7 @@ class Execution:
         is_late: bool,
     ) -> bool:
         """Run a task and tell what comes of it; whether the broker has all of that."""
-        log.info("task %s received", name)
+        trace.log_received(request)
         signals.task_received.send(task, request=request)
         self._events.received(request)
         self._registry.total[request.task] += 1
@@ -260,13 +263,14 @@ class Execution:
         Raises:
             ClientError: the broker doesn't take it. GivenBack: not before the worker stops.
         """
-        _note(name, task, ended)
+        trace.log_end(request, task, ended)
         if HEADER in request.headers:  # before the end is told: who hears of it may call again
             await self._keys.settle(request, ended)
         if ended.state == states.REVOKED:
             is_over = ended.value.args == (EXPIRED,)
             is_cut = ended.value.args == (TERMINATED,)
-            said = {"terminated": is_cut, "signum": None, "expired": is_over}
+            signum = signal.SIGTERM if is_cut else None
+            said = {"terminated": is_cut, "signum": signum, "expired": is_over}
             signals.task_revoked.send(task, request=request, **said)
         self._events.ended(request, ended)
         try:
@@ -408,7 +412,7 @@ class Execution:
         """Run a task as soon as there is a place for it."""
         self._let_tell(task, request)
         limits = self._limits(task, request)
-        is_told = self._tells_begin(task)
+        is_told = self._tells_begin(task) or task.Request is not None
         is_here = not is_alone and not self._pools.has_process(task, limits)
         shares = is_here and not is_early and not is_told and not has_place
         if shares and self._pools.shares_threads(task, limits):
@@ -434,9 +438,12 @@ class Execution:
                 if is_told:
                     await self._tell_begin(task, request)
                 again = not is_early and self._again(task)
+                hooks = task.Request and await lanes.in_thread(accepted, task, request)
                 ended = await self._pools.run(
                     task, request, limits, lost_again=again, is_alone=is_alone
                 )
+                if hooks:
+                    await lanes.in_thread(finished, hooks, ended, limits)
         if is_alone and self._caution is not None:
             why = ended.value.reason if isinstance(ended.value, Reject) else ended.value
             if isinstance(why, WorkerLostError):
@@ -528,24 +535,12 @@ class Execution:
                 self._nursery.start_soon(self._endings.tell, request, task, state, meta)
 
         def tell(state: str, meta: object) -> None:
+            if state in states.PROPAGATE_STATES:
+                # The first final state stays, so this one must not precede the task's own end.
+                request.failure = state, meta
+                return
             if not isinstance(meta, Event):
                 request.answer_to = None  # the end must not overtake it
             self._token.run_sync_soon(begin, state, meta)
 
         request.tell = tell
-
-
-def _note(name: str, task: Task[..., Any, Any], ended: Ended) -> None:
-    """Write how a task ended into the log."""
-    if ended.state == states.SUCCESS:
-        if log.isEnabledFor(logging.INFO):
-            value = message.shortened(ended.value, REPR_MAX)
-            log.info("task %s succeeded in %.4fs: %s", name, ended.runtime_s, value)
-    elif ended.state == states.RETRY:
-        log.info("task %s retry: %s", name, ended.value)
-    elif ended.is_failure and not isinstance(ended.value, tuple(task.throws)):
-        if ended.value.__traceback__ is None and ended.traceback:
-            ended.value.add_note(ended.traceback)  # of another process
-        log.error("task %s raised unexpected: %r", name, ended.value, exc_info=ended.value)
-    else:
-        log.info("task %s ended in the state %s: %s", name, ended.state, ended.value)

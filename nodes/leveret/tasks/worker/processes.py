@@ -132,6 +132,11 @@ class Processes:
         self._all: set[_Child] = set()
         self._threads = trio.CapacityLimiter(float("inf"))
 
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the children."""
+        return sorted(child.process.pid or 0 for child in self._all)
+
     async def begin(self, count: int) -> None:
         """Start children for the first tasks; return when they have imported the app."""
 

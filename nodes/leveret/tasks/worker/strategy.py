@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from leveret.tasks.app.trace import strategy_logger as logger
 from leveret.tasks.exceptions import InvalidTaskError
-
-from .execution import log as logger
 
 __all__ = ["hybrid_to_proto2", "logger", "proto1_to_proto2"]
 

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Generator
-from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-import trio
-
 from leveret.tasks.signals import Signal
-from leveret.tasks.utils.nodenames import anon_nodename
 from leveret.tasks.within import allow_join_result
-from leveret.tasks.worker import Worker
+from leveret.tasks.worker import WorkController, Worker
 
 from .tasks import ping
 
@@ -24,7 +20,7 @@ test_worker_starting: Final = Signal("test_worker_starting")
 test_worker_started: Final = Signal("test_worker_started")
 test_worker_stopped: Final = Signal("test_worker_stopped")
 
-OPTIONS: Final = ("queues", "beat", "events", "autoscale", "hostname")
+TestWorkController = WorkController
 
 
 @contextmanager
@@ -47,28 +43,19 @@ def start_worker(
     """
     del pool
     test_worker_starting.send(app)
-    app.finalize()
-    given = {name: value for name, value in options.items() if name in OPTIONS}
-    given.setdefault("hostname", anon_nodename())
-    ready: Future[tuple[Worker, trio.lowlevel.TrioToken]] = Future()
-
-    async def run() -> None:
-        worker = Worker(app, concurrency=concurrency, heartbeats=False, **given)
-        async with trio.open_nursery() as nursery:
-            await nursery.start(worker.run)
-            ready.set_result((worker, trio.lowlevel.current_trio_token()))
+    beats = not options.get("without_heartbeat", True)
+    controller = WorkController(app, concurrency=concurrency, heartbeats=beats, **options)
 
     def serve() -> None:
         try:
-            trio.run(run)
-        except BaseException as error:
-            if ready.done():
+            controller.start()
+        except BaseException:
+            if controller.ready.exception() is None:  # otherwise `start_worker` raises it
                 raise
-            ready.set_exception(error)
 
     thread = threading.Thread(target=serve, name="leveret.tasks worker", daemon=True)
     thread.start()
-    worker, token = ready.result()
+    worker = controller.ready.result()
     try:
         test_worker_started.send(app, worker=worker, consumer=worker)
         if perform_ping_check:
@@ -76,7 +63,7 @@ def start_worker(
                 app.send_task(ping.name).get(timeout=ping_task_timeout)
         yield worker
     finally:
-        token.run_sync_soon(worker.stop)
+        controller.stop()
         thread.join(shutdown_timeout)
         test_worker_stopped.send(app, worker=worker)
         if thread.is_alive():

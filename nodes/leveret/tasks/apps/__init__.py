@@ -1,0 +1,27 @@
+"""Workers and schedulers that a program starts itself, as with `celery.apps`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+from leveret.tasks.signature import listed
+
+
+def as_flags(options: Mapping[str, object]) -> list[str]:
+    """Return keyword arguments as options of a command.
+
+    Example:
+        >>> as_flags({"pool_cls": "solo", "queues": ["a", "b"], "beat": True, "purge": False})
+        ['--pool=solo', '--queues=a,b', '--beat']
+    """
+    flags = []
+    for name, value in options.items():
+        flag = "--" + name.removesuffix("_cls").replace("_", "-")
+        if value is True and name != "quiet":
+            flags.append(flag)
+        elif name == "loglevel" and isinstance(value, int):
+            flags.append(f"{flag}={logging.getLevelName(value)}")
+        elif value is not None and not isinstance(value, bool):
+            flags.append(f"{flag}={','.join(map(str, listed(value)))}")
+    return flags

@@ -1,0 +1,20 @@
+"""`app.Worker(loglevel="INFO").start()`."""
+
+from __future__ import annotations
+
+import threading
+
+from leveret.tasks.worker import WorkController
+
+from . import as_flags
+
+
+class Worker(WorkController):
+    """A worker whose options are those of `leveret worker`."""
+
+    def start(self) -> None:
+        """Run it: in the main thread like the command, and in another thread until `stop`."""
+        if threading.current_thread() is threading.main_thread():
+            self.app.start(["worker", *as_flags(self.options)])
+        else:
+            super().start()

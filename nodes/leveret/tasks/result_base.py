@@ -1,0 +1,96 @@
+"""What the results of single tasks and of groups have in common."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+from .exceptions import TimeoutError  # noqa: A004 - Celery's name
+from .utils.graph import DependencyGraph
+
+if TYPE_CHECKING:
+    from leveret.tasks import App, AsyncResult, GroupResult
+
+    AnyResult: TypeAlias = AsyncResult[Any] | GroupResult[Any]
+
+
+class ResultBase:
+    """The base of all results."""
+
+    parent: AnyResult | None = None
+    """The result of the task before, in a chain."""
+    app: App
+    supports_native_join = True
+    TimeoutError = TimeoutError
+
+    def as_tuple(self) -> tuple[Any, Any]:
+        """Return it as plain values."""
+        raise NotImplementedError
+
+    def __json__(self) -> object:
+        """What stands for it in a message: a task may return it."""
+        return self.as_tuple()
+
+    @property
+    def backend(self) -> Any:
+        """Where its app's results are kept."""
+        return cast("Any", self.app).backend
+
+    def _calls(self) -> str | list[str]:
+        """The ids of its tasks."""
+        raise NotImplementedError
+
+    def revoke(
+        self,
+        connection: object = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
+        signal: str | None = None,
+        wait: bool = False,  # noqa: FBT001, FBT002
+        timeout: float | None = None,
+        **options: Any,
+    ) -> None:
+        """Have none of its tasks run; end those that do, if `terminate`.
+
+        wait: for workers to answer.
+        """
+        said = control_options(connection, signal, timeout, wait=wait)
+        self.app.control.revoke(self._calls(), terminate=terminate, **{**said, **options})
+
+    def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
+        """Yield each result that came of this one, after its parent."""
+        raise NotImplementedError
+
+    def build_graph(self, *_: object, **__: object) -> DependencyGraph:
+        """Return which results came of which."""
+        graph = DependencyGraph()
+        for parent, node in self.iterdeps():
+            graph.add_arc(node)
+            if parent is not None:
+                graph.add_edge(parent, node)
+        return graph
+
+    @property
+    def graph(self) -> DependencyGraph:
+        """Which results came of which."""
+        return self.build_graph()
+
+    def get_leaf(self) -> Any:
+        """Return the value of the last task that came of this one."""
+        value = None
+        for _, node in self.iterdeps():
+            value = node.get()
+        return value
+
+    def collect(self, *_: object, **options: Any) -> Iterator[tuple[AnyResult, Any]]:
+        """Yield each result that came of this one, with its value, which is waited for."""
+        for _parent, node in self.iterdeps():
+            yield node, node.get(**options)
+
+
+def control_options(
+    connection: object, signal: str | None, timeout: float | None, *, wait: bool
+) -> dict[str, Any]:
+    """Options of Celery's for remote control, as they are used here."""
+    del connection  # the app has one
+    said = {"signal": signal, "timeout": timeout, "reply": wait or None}
+    return {name: value for name, value in said.items() if value is not None}
