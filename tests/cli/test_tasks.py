@@ -276,3 +276,32 @@ def test_commands_take_the_options_of_celerys(name):
 
     newer = {"--pool-start-method", "--enable-remote-control", "-n", "--hostname"}  # than 5.6
     assert set() == {option for option in theirs if option.startswith("-")} - ours - newer
+
+
+STEP = """
+import click
+from leveret.tasks.bootsteps import Step
+
+app.user_options["worker"].add(click.Option(["--colour"], default="brown"))
+
+
+class Shown(Step):
+    def __init__(self, worker, colour, **_):
+        print("the colour is", colour)
+        worker.stop()
+
+
+app.steps["worker"].add(Shown)
+"""
+
+
+def test_a_worker_passes_the_options_of_its_app_to_bootsteps_and_refuses_others(farm):
+    def worker(*options):
+        command = [sys.executable, "-m", "leveret.cli.main", "worker", "-A", "farm", *options]
+        return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+
+    refused = worker("--concurency", "2")
+    assert (2, True) == (refused.returncode, "--concurrency" in refused.stderr)
+
+    (farm / "farm.py").write_text((farm / "farm.py").read_text() + STEP)
+    assert "the colour is white" in worker("--colour", "white", "-c", "1").stdout

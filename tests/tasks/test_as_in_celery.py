@@ -8,10 +8,21 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.tasks import App, Signature, Task, chord, current, group, signals, signature
-from leveret.tasks.app import trace
+from leveret.tasks import (
+    App,
+    Signature,
+    Task,
+    chord,
+    current,
+    group,
+    shared_task,
+    signals,
+    signature,
+)
+from leveret.tasks.app import base, trace
 from leveret.tasks.endpoint.replies import Meta, Replies
-from leveret.tasks.exceptions import Ignore, TimeLimitExceeded
+from leveret.tasks.exceptions import Ignore, Retry, TimeLimitExceeded
+from leveret.tasks.kombu import Exchange, Queue, binding
 from leveret.tasks.signature import _KINDS
 from leveret.tasks.worker.request import Request
 from leveret.testing.blocking import broker
@@ -168,6 +179,56 @@ def test_eager_results_are_stored_if_that_is_wanted(app, add):
     assert 3 == app.AsyncResult(add.delay(1, 2).id).result
 
 
+# What the tests of projects do
+
+
+def test_a_task_that_is_called_directly_sees_the_request_that_a_test_has_set(app):
+    @app.task(bind=True)
+    def show(self):
+        return self.request.id, self.request.retries
+
+    show.request.retries = 2
+    assert (None, 2) == show() == show.run()
+    show.push_request(id="7")
+    assert ("7", 0) == show()
+    show.pop_request()
+
+
+def test_automatic_retries_use_a_retry_that_a_test_has_replaced(app):
+    @app.task(autoretry_for=(KeyError,))
+    def shaky():
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        shaky()
+    with pytest.raises(Retry):
+        shaky.apply(throw=True)
+    with patch.object(shaky, "retry", side_effect=Retry()):
+        assert "RETRY" == shaky.apply().state
+        with pytest.raises(Retry):
+            shaky()
+
+
+def test_apply_takes_any_object_but_an_eager_call_does_not(app):
+    same, hare = app.task(lambda value: value), object()
+    app.conf.task_always_eager = True
+
+    result = same.apply((hare,), {}, None, None, "7")
+    assert ("7", hare) == (result.id, result.get())
+    with pytest.raises(TypeError, match="cannot be written as JSON"):
+        same.delay(hare)
+
+
+def test_settings_and_the_schedule_read_as_they_were_written(app, add):
+    app.conf.accept_content = ["json"]
+    app.conf.broker_transport_options["visibility_timeout"] = 1
+    app.on_after_configure.connect(
+        lambda sender: sender.add_periodic_task(5, add.s(), name="often")
+    )
+
+    assert (["json"], ["often"]) == (app.conf.accept_content, list(app.conf.beat_schedule))
+
+
 # Results
 
 
@@ -310,3 +371,36 @@ def test_a_program_runs_and_stops_a_worker_in_a_thread(online, add):
     finally:
         worker.stop()
         thread.join()
+
+
+def test_tasks_that_exist_already_take_the_class_that_the_app_gets(app):
+    class InContext(Task):
+        def __call__(self):
+            return "in context"
+
+    plain = app.task(name="plain")(lambda: "plain")
+    chosen = app.task(name="chosen", base=Task)(lambda: "plain")
+    app.Task = InContext
+
+    assert ("in context", "plain") == (plain.apply().get(), chosen.apply().get())
+
+
+def test_annotations_apply_to_shared_tasks_once(monkeypatch):
+    monkeypatch.setattr(current, "_apps", [])
+    monkeypatch.setattr(base, "_shared", {})
+    monkeypatch.setattr(base, "_apps", base.WeakSet())
+    app = App("farm")
+    count = shared_task(name="count")(lambda: 1)
+    app.conf.task_annotations = {"count": {"@run": lambda run: lambda: run() + 1}}
+    app.finalize()
+    app.finalize()
+
+    assert 2 == count()
+
+
+async def test_a_worker_consumes_an_added_queue_with_several_bindings(app, add, leveret_worker):
+    media = Exchange("media", type="topic")
+    app.amqp.queues.select_add(Queue("files", [binding(media, "png.#"), binding(media, "wav")]))
+    async with leveret_worker(app):
+        for key in ("png.large", "wav"):
+            assert 3 == await (await app.call_async(add.s(1, 2), exchange=media, routing_key=key))

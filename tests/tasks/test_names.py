@@ -143,7 +143,7 @@ celery.contrib.pytest:
 celery.contrib.testing.app:
     TestApp
 kombu:
-    Connection Consumer Exchange Message Producer Queue uuid
+    Connection Consumer Exchange Message Producer Queue binding uuid
 kombu.common:
     Broadcast uuid
 kombu.entity:

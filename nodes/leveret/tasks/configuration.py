@@ -109,7 +109,8 @@ _NOTHING: Final = Source({})
 class Configuration(MutableMapping[str, Any]):
     """The settings of an app, as attributes and as items.
 
-    before_reading: called before a source is read, to which it may add.
+    before_reading: called before a source is read, to which it may add. before_schedule: called
+    before `beat_schedule` is read, to which it may add.
 
     Example:
         >>> conf = Configuration()
@@ -120,10 +121,15 @@ class Configuration(MutableMapping[str, Any]):
         'celery'
     """
 
-    def __init__(self, before_reading: Callable[[], object] = dict) -> None:
+    def __init__(
+        self,
+        before_reading: Callable[[], object] = dict,
+        before_schedule: Callable[[], object] = dict,
+    ) -> None:
         self._set: dict[str, object]
         self._own: dict[str, dict[str, Any]]
         object.__setattr__(self, "_before_reading", before_reading)
+        object.__setattr__(self, "_before_schedule", before_schedule)
         object.__setattr__(self, "_set", {})
         object.__setattr__(self, "_own", {})
         object.__setattr__(self, "_source", _NOTHING)
@@ -167,7 +173,7 @@ class Configuration(MutableMapping[str, Any]):
         if name in SETTINGS and not (has_sources or self._waiting):
             # In one step: each task asks for some twenty settings.
             found = self._set.get(name, SETTINGS[name].default)
-            return self[name] if type(found) is dict else found
+            return self[name] if isinstance(found, dict) else found
         try:
             return self[name]
         except KeyError:
@@ -177,6 +183,8 @@ class Configuration(MutableMapping[str, Any]):
         self[name] = value
 
     def __getitem__(self, name: str) -> Any:
+        if name == "beat_schedule":
+            self._before_schedule()
         if self._unread or self._waiting:
             self._load()
         if name not in SETTINGS:

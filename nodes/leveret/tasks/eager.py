@@ -9,6 +9,7 @@ import logging
 import socket
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, cast
 
 import trio
@@ -130,9 +131,8 @@ def run_here(
 
     The arguments go through the serializer first, so that a test finds what a worker would get.
     """
-    serializer = options.get("serializer") or task.serializer or app.conf.task_serializer
-    kind, _, body = content.encode([list(args), dict(kwargs)], serializer)
-    args, kwargs = content.decode(kind, body, frozenset({kind}))
+    with suppress(TypeError, ValueError):  # as in Celery, `apply` also takes other objects
+        args, kwargs = as_received(app, task, args, kwargs, options)
     names = options.get("stamped_headers")
     request = Request(
         task=task.name,
@@ -159,7 +159,9 @@ def run_here(
     is_stored = _prepare_storing(app, task)
     while True:
         ended = _run_either(task, request)
-        if ended.state != states.RETRY:
+        if ended.state == states.RETRY and throw:
+            raise ended.value
+        if ended.state != states.RETRY or ended.value.sig is None:  # a Retry of the program's own
             break
         request = ended.value.sig
         request.again = None
@@ -183,6 +185,23 @@ def run_here(
         for callback in listed(options.get("link")):
             apply(maybe_signature(callback, app), (ended.value,))
     return result
+
+
+def as_received(
+    app: Caller,
+    task: Runnable[..., Any, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> Any:
+    """Return the arguments of a call as a worker would get them.
+
+    Raises:
+        TypeError, ValueError: they cannot be serialized.
+    """
+    serializer = options.get("serializer") or task.serializer or app.conf.task_serializer
+    kind, _, body = content.encode([list(args), dict(kwargs)], serializer)
+    return content.decode(kind, body, frozenset({kind}))
 
 
 def _prepare_storing(app: Caller, task: Runnable[..., Any, Any]) -> bool:

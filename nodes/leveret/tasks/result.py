@@ -67,6 +67,8 @@ class AsyncResult(ResultBase, Generic[T]):
         parent: AnyResult | None = None,
     ) -> None:
         del backend, task_name
+        if id is None:
+            raise ValueError("AsyncResult needs the id of a task, not None")
         self.id = id
         self.app = _app_of(self, app)
         self.parent = parent

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from .configuration import Configuration
 
 
-@dataclass(frozen=True)
+@dataclass
 class Exchange:
     """An exchange, as kombu's.
 
@@ -38,6 +38,10 @@ class Exchange:
     auto_delete: bool = False
     arguments: Mapping[str, Any] = field(default_factory=dict)
     delivery_mode: int | str | None = None
+    no_declare: bool = False
+
+    def __hash__(self) -> int:
+        return hash(self.name)
 
 
 _LIMITS: Final = {
@@ -61,6 +65,15 @@ def _declared_with(queue: Any) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
+class binding:  # noqa: N801 - kombu's name
+    """One of several bindings of a queue: `Queue("media", [binding(images, "png"), …])`."""
+
+    exchange: Exchange
+    routing_key: str = ""
+    arguments: Mapping[str, Any] | None = None
+
+
+@dataclass
 class Queue:
     """A queue and what binds it, as kombu's.
 
@@ -86,10 +99,28 @@ class Queue:
     max_length_bytes: int | None = None
     message_ttl: float | None = None
     expires: float | None = None
+    bindings: Iterable[binding] = ()
+    binding_arguments: Mapping[str, Any] | None = None
+    consumer_arguments: Mapping[str, Any] | None = None
+    no_ack: bool = False
+    """Accepted, but workers always acknowledge tasks."""
 
     def __post_init__(self) -> None:
-        if isinstance(self.exchange, str):
-            object.__setattr__(self, "exchange", Exchange(self.exchange))
+        given: object = self.exchange
+        if isinstance(given, str):
+            self.exchange = Exchange(given)
+        elif isinstance(given, list | tuple | set):
+            self.exchange, self.bindings = None, given
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    @property
+    def all_bindings(self) -> list[binding]:
+        """The bindings that are declared with it."""
+        if self.exchange is None or not self.exchange.name:
+            return list(self.bindings)
+        return [binding(self.exchange, self.routing_key, self.binding_arguments), *self.bindings]
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -129,6 +160,16 @@ _PLACE: Final = ("queue", "exchange")
 Router = Callable[..., "Mapping[str, Any] | str | None"]
 
 
+class Queues(dict[str, Queue]):
+    """The queues of an app by name: `app.amqp.queues`."""
+
+    added: tuple[Queue | str, ...] = ()
+
+    def select_add(self, queue: Queue | str) -> None:
+        """Make the worker that is starting consume one more queue."""
+        self.added += (queue,)
+
+
 class Routes:
     """The queues of an app, and the way to them."""
 
@@ -141,8 +182,8 @@ class Routes:
             routing_key=conf.task_default_routing_key,
         )
         configured = self._configured(conf.task_queues)
-        self.queues = {queue.alias or queue.name: queue for queue in configured}
-        self.queues = self.queues or {self.default.name: self.default}
+        by_name = {queue.alias or queue.name: queue for queue in configured}
+        self.queues = Queues(by_name or {self.default.name: self.default})
         self.default = self.queues.get(self.default.name, self.default)
         self._routers = [_router(one) for one in _listed(conf.task_routes)]
 
@@ -205,6 +246,7 @@ class Routes:
                 durable=exchange.durable,
                 auto_delete=exchange.auto_delete,
                 arguments=exchange.arguments or {},
+                no_declare=exchange.no_declare,
             ),
             queue.routing_key or self._conf.task_default_routing_key or name,
             durable=queue.durable,
@@ -213,14 +255,19 @@ class Routes:
             queue_arguments=_declared_with(queue),
             max_priority=getattr(queue, "max_priority", None) or self._conf.task_queue_max_priority,
             alias=queue.alias if is_broadcast else "",
+            bindings=tuple(queue.bindings),
+            binding_arguments=queue.binding_arguments,
+            consumer_arguments=queue.consumer_arguments,
         )
 
-    def queue(self, name: str) -> Queue:
-        """Return the queue of that name, made if it is not configured.
+    def queue(self, name: str | Queue) -> Queue:
+        """Return the queue of that name, made if it is not configured, or complete a queue.
 
         Raises:
             QueueNotFound: it is not, and `task_create_missing_queues` is off.
         """
+        if not isinstance(name, str):
+            return self._completed(name)
         found = self.queues.get(name)
         if found is None:
             if not self._conf.task_create_missing_queues:
@@ -262,12 +309,7 @@ class Routes:
         routing_key = options.get("routing_key")
         if wanted is None and exchange is not None:
             return Route(getattr(exchange, "name", exchange), routing_key or "")
-        if wanted is None:
-            queue = self.default
-        elif isinstance(wanted, str):
-            queue = self.queue(wanted)
-        else:
-            queue = self._completed(wanted)
+        queue = self.default if wanted is None else self.queue(wanted)
         assert queue.exchange is not None, "queues are completed"
         if queue.exchange.type == "direct" and exchange is None:
             return Route("", queue.name, queue)

@@ -10,12 +10,19 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timedelta
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from . import clock, message, signals, states
-from .exceptions import MaxRetriesExceededError, OperationalError, Retry
+from .exceptions import (
+    MaxRetriesExceededError,
+    OperationalError,
+    Retry,
+    TaskPredicate,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from .message import Event, in_utc, moment
 
 P = ParamSpec("P")
@@ -110,6 +117,7 @@ class Runnable(Generic[P, R, T]):
     OperationalError: ClassVar[type[OperationalError]] = OperationalError
 
     __name__: str
+    __qualname__: str
     __wrapped__: Callable[..., Any]
 
     _parameters: inspect.Signature | None = None
@@ -169,10 +177,16 @@ class Runnable(Generic[P, R, T]):
         if now is not None and now[0] is self and now[1].is_entering:
             now[1].is_entering = False  # a `__call__` of its own goes on to this one
             return cast("R", self.run(*args, **kwargs))
-        request = _direct(self.name, args, kwargs)
+        # What a test has set in `request` stays, and so does the id if a task calls itself.
+        request = self.request.copy(args=args, kwargs=kwargs, called_directly=True)
         token = running.set((self, request))
         try:
             return cast("R", self.run(*args, **kwargs))
+        except Exception as error:
+            instead = self.autoretry(error)  # the same error, unless a test has replaced `retry`
+            if instead is error:
+                raise
+            raise instead from error
         finally:
             running.reset(token)
 
@@ -214,7 +228,12 @@ class Runnable(Generic[P, R, T]):
         now = running.get()
         if now is not None and now[0] is self:
             return now[1]
-        return _direct(self.name, (), {})
+        return self._idle_request
+
+    @cached_property
+    def _idle_request(self) -> message.Request:
+        """The request outside of any call. It has no id, and tests set its attributes."""
+        return message.Request(task=self.name, id=cast("str", None), called_directly=True)
 
     def retry(
         self,
@@ -280,6 +299,25 @@ class Runnable(Generic[P, R, T]):
             raise told
         request.again = told
         return told
+
+    def autoretry(self, error: BaseException) -> BaseException:
+        """Apply `autoretry_for` to an error of the running call; return a Retry, or the error."""
+        if (
+            isinstance(error, TaskPredicate | TimeLimitExceeded | WorkerLostError)
+            or not isinstance(error, tuple(self.autoretry_for))
+            or isinstance(error, tuple(self.dont_autoretry_for))
+        ):
+            return error
+        options = dict(self.retry_kwargs)
+        if hasattr(self, "override_max_retries"):
+            options["max_retries"] = self.override_max_retries
+        if self.retry_backoff:
+            options["countdown"] = self.backoff(self.request.retries)
+        try:
+            self.retry(exc=error, **options)
+        except BaseException as raised:  # noqa: BLE001 - a Retry, or the error after the last try
+            return raised
+        return error
 
     def backoff(self, retries: int) -> float:
         """Return the seconds before the next run of a call that retries by itself."""
@@ -355,12 +393,6 @@ _IN_A_REQUEST: Final = {
 }
 """Options of a retry that change its call, and what they are called there."""
 _CALL: Final = Runnable.__call__
-
-
-def _direct(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> message.Request:
-    """Return the call of a task as a function: it has no id, as programs check."""
-    id_ = cast("str", None)
-    return message.Request(task=name, id=id_, args=args, kwargs=kwargs, called_directly=True)
 
 
 _is_async = lru_cache(maxsize=1024)(inspect.iscoroutinefunction)

@@ -24,7 +24,6 @@ from .exceptions import (
     SoftTimeLimitExceeded,
     TaskPredicate,
     TimeLimitExceeded,
-    WorkerLostError,
 )
 from .message import Request
 from .runnable import Runnable
@@ -214,7 +213,7 @@ def _returned(task: AnyTask, request: Request, value: object, begun: float) -> E
 
 def _raised(task: AnyTask, request: Request, error: BaseException, begun: float) -> Ended:
     """Judge what a task raised, and tell its hooks."""
-    error = _tried_again(task, request, error)
+    error = task.autoretry(error)
     text = "".join(traceback.format_exception(type(error), error, _own(error.__traceback__)))
     runtime_s = time.perf_counter() - begun
     if isinstance(error, Ignore):
@@ -241,26 +240,6 @@ def _raised(task: AnyTask, request: Request, error: BaseException, begun: float)
 def _own(found: Any) -> Any:
     """The traceback from the task's own frame on."""
     return found.tb_next if found is not None and found.tb_next is not None else found
-
-
-def _tried_again(task: AnyTask, request: Request, error: BaseException) -> BaseException:
-    """What is raised in the end by a task that retries by itself."""
-    if (
-        isinstance(error, TaskPredicate | TimeLimitExceeded | WorkerLostError)
-        or not isinstance(error, tuple(task.autoretry_for))
-        or isinstance(error, tuple(task.dont_autoretry_for))
-    ):
-        return error
-    options = dict(task.retry_kwargs)
-    if hasattr(task, "override_max_retries"):
-        options["max_retries"] = task.override_max_retries
-    if task.retry_backoff:
-        options["countdown"] = task.backoff(request.retries)
-    try:
-        task.retry(exc=error, **options)
-    except BaseException as told:  # noqa: BLE001 - a Retry, or the error itself for the last time
-        return told
-    return error
 
 
 def told(error: BaseException) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from .crontabs import (
 from .current import current_app
 from .exceptions import ImproperlyConfigured
 from .message import in_utc
+from .utils.time import humanize_seconds
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -101,6 +102,14 @@ class BaseSchedule:
         """Return the current time, with a time zone."""
         return clock.now() if self.nowfun is None else in_utc(self.nowfun())
 
+    def maybe_make_aware(self, dt: datetime) -> datetime:
+        """Return a time with a zone; a time without one is in UTC."""
+        return in_utc(dt).astimezone(self.tz) if dt.tzinfo is None else dt
+
+    def to_local(self, dt: datetime) -> datetime:
+        """Return a time in the zone of this schedule."""
+        return in_utc(dt).astimezone(self.tz)
+
     def next_after(self, moment: datetime) -> datetime:
         """Return the first time after `moment` at which it is due; both are in UTC."""
         _, wait_s = self.is_due(moment)
@@ -163,6 +172,11 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     def seconds(self) -> float:
         """The interval."""
         return self.run_every.total_seconds()
+
+    @property
+    def human_seconds(self) -> str:
+        """The interval in words."""
+        return humanize_seconds(self.seconds)
 
     def next_after(self, moment: datetime) -> datetime:
         return EPOCH + ((moment - EPOCH) // self.run_every + 1) * self.run_every

@@ -7,7 +7,7 @@ All of Celery's names are known, so that a configuration module that people have
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
@@ -41,7 +41,9 @@ def _seconds(value: object) -> float:
     return float(value)  # type: ignore[arg-type]  # a ValueError or TypeError is told
 
 
-def _names(value: object) -> tuple[object, ...]:
+def _names(value: object) -> Sequence[object]:
+    if isinstance(value, list):
+        return value  # programs compare it with a list, and append to it
     if isinstance(value, str):
         return tuple(part.strip() for part in value.split(",") if part.strip())
     return tuple(value)  # type: ignore[arg-type]  # likewise
@@ -280,7 +282,10 @@ _OTHERS: Final = [
     "worker_timer",
     "worker_timer_precision",
 ]
-SETTINGS.update((name, Setting(is_used=False)) for name in _OTHERS)
+# Programs add to the dictionaries of options.
+SETTINGS.update(
+    (name, Setting({} if name.endswith("_options") else None, is_used=False)) for name in _OTHERS
+)
 
 _OLD_EXCEPTIONS: Final = {
     "celery_always_eager": "task_always_eager",

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
 from .context import Context, RequestStack
 from .current import current_app
-from .eager import run_here
+from .eager import as_received, run_here
 from .exceptions import ImproperlyConfigured
 from .runnable import Runnable
 from .running import Replaced
@@ -66,6 +66,8 @@ class Task(Runnable[P, R, T]):
     """
 
     _app: App | None = None
+    has_default_class = False
+    """Whether it was defined without `base`, so that its class follows `app.Task`."""
 
     @property
     def app(self) -> App:
@@ -148,6 +150,7 @@ class Task(Runnable[P, R, T]):
         options.update((name, value) for name, value in given.items() if value is not None)
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
+            as_received(self.app, self, args, kwargs, options)  # fails as a real call would
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
         if self.app.has_own_send_task:
             options.setdefault("ignore_result", self.ignores_result(self.app.conf))
@@ -187,18 +190,25 @@ class Task(Runnable[P, R, T]):
         """Do as `delay`, in a task of trio or asyncio: nothing else waits meanwhile."""
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
-            return cast("AsyncResult[T]", self.apply(args, kwargs))
+            return self.apply_async(args, kwargs)
         return cast("AsyncResult[T]", await self.app.call_async(self.signature(args, kwargs)))
 
     def apply(
         self,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        *,
-        throw: bool | None = None,
+        link: Any = None,
+        link_error: Any = None,
+        task_id: str | None = None,
+        retries: int | None = None,
+        throw: bool | None = None,  # noqa: FBT001 - as in Celery
         **options: Any,
     ) -> EagerResult[T]:
-        """Run it here as a worker would, retries included, and return its result."""
+        """Run it here as a worker would, retries included, and return its result.
+
+        throw: raise the first error instead, also a Retry.
+        """
+        options.update(link=link, link_error=link_error, task_id=task_id, retries=retries)
         propagates = self.app.conf.task_eager_propagates if throw is None else throw
         call = tuple(args or ()), dict(kwargs or {})
         return run_here(self.app, self, *call, options, throw=propagates)
@@ -360,7 +370,7 @@ def made(function: Callable[..., Any], options: Mapping[str, Any]) -> Task[..., 
     task.run = partial(function, task) if options.pop("bind", False) else function
     task.__doc__ = function.__doc__
     task.__module__ = function.__module__
-    task.__name__ = function.__name__
+    task.__name__ = task.__qualname__ = function.__name__
     task.__wrapped__ = function
     for option, value in options.items():
         task.set_option(option, value)

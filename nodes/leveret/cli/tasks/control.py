@@ -14,6 +14,7 @@ from leveret.cli.exits import BadConfiguration, NotDone
 from leveret.cli.say import say
 from leveret.cli.tasks.app import app_of, app_option, in_words, names_in, with_app
 from leveret.tasks import App
+from leveret.tasks.routing import Queues
 from leveret.tasks.worker.control import VERBS
 
 T = TypeVar("T")
@@ -368,7 +369,7 @@ def purge(
 ) -> None:
     """Delete all waiting tasks."""
     if queues:
-        app.routes.queues = {name: app.routes.queue(name) for name in names_in(queues)}
+        app.routes.queues = Queues({name: app.routes.queue(name) for name in names_in(queues)})
     for name in names_in(exclude_queues):
         app.routes.queues.pop(name, None)
     names = ", ".join(app.routes.queues)

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 import trio
 
+from leveret.cli.exits import BadConfiguration
 from leveret.cli.reloading import run_again
 from leveret.cli.say import say
 from leveret.cli.tasks.app import (
@@ -53,7 +54,38 @@ POOLS = {
 """Pools by our names, and by Celery's."""
 
 
-@click.command()
+UNKNOWN = "leveret.unknown_option"
+"""Where a command's context keeps the error for an option that the app may define."""
+
+
+class _WorkerCommand(click.Command):
+    """Leaves unknown options to the app, which is imported later."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, list(args))
+        except click.NoSuchOption as error:
+            ctx.meta[UNKNOWN] = error
+            ctx.ignore_unknown_options = ctx.allow_extra_args = True
+            return super().parse_args(ctx, args)
+
+
+def _app_and_options(app_name: str | None, broker: str | None) -> tuple[App, dict[str, object]]:
+    """Return the app, and the values of the options in its `user_options`."""
+    context = click.get_current_context()
+    unknown = context.meta.get(UNKNOWN)
+    try:
+        app = app_of(app_name, broker)
+    except BadConfiguration as error:
+        raise unknown or error from None
+    own = [*app.user_options["worker"], *app.user_options["preload"]]
+    if unknown is not None and not own:
+        raise unknown
+    command = click.Command("worker", params=own, add_help_option=False)
+    return app, command.make_context("worker", context.args, parent=context.parent).params
+
+
+@click.command(cls=_WorkerCommand)
 @app_option
 @click.option(
     "-l",
@@ -193,7 +225,7 @@ def worker(
         trio.run(run_again, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
         return
     child = with_parent()
-    app = app_of(app_name, broker)
+    app, own_options = _app_and_options(app_name, broker)
     # Processes that it starts import the app anew.
     os.environ.update({URLS["broker_url"]: broker} if broker else {})
     log_to(loglevel, log_path)
@@ -206,7 +238,7 @@ def worker(
             app.import_modules()
         if purge:
             click.echo(f"{app.control.purge()} messages deleted")
-        options = click.get_current_context().params
+        options = {**click.get_current_context().params, **own_options}
         signals.celeryd_init.send(name, instance=None, conf=app.conf, options=options)
         wanted = names_in(queues) or None
         if exclude_queues:
@@ -226,6 +258,7 @@ def worker(
             record=None if child is None else child.record,
             lost=None if child is None else child.lost,
         )
+        made.options = own_options
         signals.celeryd_after_setup.send(name, instance=made, conf=app.conf)
         say(_banner(made, pool=pool, beat=beat))
         _warn(app, pool=pool)

@@ -11,6 +11,7 @@ import importlib
 import os
 import platform
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime
@@ -63,8 +64,6 @@ ALSO: Final = "LEVERET_INCLUDE"
 """The environment variable with further modules, which `leveret worker -I` names."""
 
 _shared: dict[str, Task[..., Any, Any]] = {}
-_with_own_class: set[str] = set()
-"""Shared tasks that don't take the class of the app's tasks."""
 _apps: WeakSet[App] = WeakSet()
 _made: dict[str, tuple[Callable[..., Any], Mapping[str, Any]]] = {}
 """The functions that became tasks of any app, with their options, by the tasks' names."""
@@ -119,6 +118,7 @@ class App(Producer):
 
     task_cls: type[Task[..., Any, Any]] = Task
     finalized = False
+    _will_annotate = False
     tasks: TaskRegistry
 
     def __init__(
@@ -135,12 +135,16 @@ class App(Producer):
         strict_typing: bool = True,
         **settings: Any,
     ) -> None:
-        super().__init__(main, Configuration(lambda: self.on_configure.send(self)))
+        conf = Configuration(lambda: self.on_configure.send(self), self._after_configure)
+        super().__init__(main, conf)
         kind = task_cls or self.task_cls  # a subclass may name it, too
         self.task_cls = named(kind) if isinstance(kind, str) else kind
         self.strict_typing = strict_typing
-        self.on_configure = Once("on_configure")
+        method = getattr(self, "on_configure", None)  # a subclass may define it
+        self.on_configure: Once = Once("on_configure")
         """Sent before the configuration is read, or a worker starts: the place to add to it."""
+        if method is not None:
+            self.on_configure.connect(lambda _: method())
         self.tasks = TaskRegistry(_shared)
         self.workflows: dict[str, Workflow[..., Any]] = {}
         _apps.add(self)
@@ -155,8 +159,13 @@ class App(Producer):
         """The program's own parts of its workers, see `bootsteps`."""
         self.periodic: dict[str, dict[str, Any]] = {}
         """Periodic tasks that were added by the program, as entries of `beat_schedule`."""
-        self.on_after_configure = self.on_after_finalize = Once("on_after_finalize")
-        """Sent when the modules with tasks are imported: the place for `add_periodic_task`."""
+        self.on_after_configure = Once("on_after_configure")
+        """Sent when the schedule is first needed: the place for `add_periodic_task`."""
+        self.on_after_finalize = Once("on_after_finalize")
+        """Sent when the modules with tasks are imported."""
+        self.user_options: defaultdict[str, set[Any]] = defaultdict(set)
+        """Options of click under "worker", which `leveret worker` passes to the bootsteps."""
+        self._annotated: set[str] = set()
         if config_source is not None:
             self.config_from_object(config_source, namespace=namespace)
         elif os.environ.get(CONFIGURATION_MODULE):
@@ -172,6 +181,13 @@ class App(Producer):
             self.task(name=name, bind=True)(function)
         if set_as_current:
             self.set_current()
+        self.on_init()
+
+    def on_init(self) -> None:
+        """Called when the app has been created."""
+
+    def _after_configure(self) -> None:
+        self.on_after_configure.send(self)
 
     def start(self, argv: Sequence[str] | None = None) -> None:
         """Run the command line for this app: `python tasks.py worker -l info`; never returns."""
@@ -206,16 +222,33 @@ class App(Producer):
         """Give shared tasks the class of this app's tasks, if it is the current app."""
         if not is_current(self):
             return
-        for name, task in _shared.items():
-            if name not in _with_own_class and type(task).__base__ is not self.task_cls:
+        self._give_class(_shared.values())
+        if not self._will_annotate:
+            self._will_annotate = True
+            self.conf.when_read(self._annotate_shared)
+
+    def _give_class(self, tasks: Iterable[Task[..., Any, Any]]) -> None:
+        """Change the class of tasks to `app.Task`, unless they have chosen their own."""
+        for task in tasks:
+            if task.has_default_class and type(task).__base__ is not self.task_cls:
                 task.__class__ = class_of(task.__wrapped__, self.task_cls)
                 task.__init__()  # type: ignore[misc]  # as for a task that is made of this class
+
+    def _annotate_shared(self) -> None:
+        """Apply `task_annotations` to shared tasks, once each, if this is the current app."""
+        self._will_annotate = False
+        if is_current(self) and self.conf.task_annotations:
+            for name in _shared.keys() - self._annotated:
+                self._annotated.add(name)
+                self._annotate(_shared[name])
 
     def finalize(self, **_: object) -> None:
         """Call who waits for the app to be complete, as a worker does when it has its modules."""
         self.finalized = True
         self._take_others()
         self.on_configure.send(self)
+        self._after_configure()
+        self._annotate_shared()
         self.on_after_finalize.send(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -263,8 +296,14 @@ class App(Producer):
     @property
     def amqp(self) -> SimpleNamespace:
         """The queues by their names, where programs look for them."""
-        queues = SimpleNamespace(queues=self.routes.queues, default_queue=self.routes.default)
-        return SimpleNamespace(router=queues, **vars(queues))
+        routes = self.routes
+
+        def route(options: Any, name: str, args: Any = (), kwargs: Any = None) -> dict[str, Any]:
+            found = routes.options(name, args, kwargs or {}, options)
+            return {**found, "queue": routes.route(found).queue}
+
+        queues = {"queues": routes.queues, "default_queue": routes.default}
+        return SimpleNamespace(router=SimpleNamespace(route=route, **queues), **queues)
 
     @property
     def current_task(self) -> Any:
@@ -452,7 +491,10 @@ class App(Producer):
         }
         if options.pop("shared", True):
             _made.setdefault(options["name"], (function, options))
-        return self._register(made(function, {"base": self.task_cls, **options}))
+        task = made(function, {"base": self.task_cls, **options})
+        # Flask projects set `app.Task` after their modules have defined the tasks.
+        task.has_default_class = "base" not in options and function not in STANDARD.values()
+        return self._register(task)
 
     def _take_others(self) -> None:
         """Have the tasks of the program's other apps, too, by this app's task class.
@@ -481,7 +523,12 @@ class App(Producer):
 
     def register_task(self, task: Task[..., Any, Any] | type[Task[..., Any, Any]]) -> Any:
         """Have a task of a class of its own; return it."""
-        return self._register(task() if isinstance(task, type) else task)
+        found = task() if isinstance(task, type) else task
+        kind = type(found)
+        vars(found).setdefault("__name__", kind.__name__)
+        if found.name in {"", f"{kind.__module__}.{kind.__name__}"} and not kind.name:
+            found.name = self.gen_task_name(kind.__name__, kind.__module__)
+        return self._register(found)
 
     def add_periodic_task(
         self,
@@ -554,6 +601,7 @@ class App(Producer):
     @Task.setter
     def Task(self, kind: type[Task[..., Any, Any]]) -> None:  # noqa: N802 - likewise
         self.task_cls = kind
+        self._give_class(task for task in self.tasks.values() if task._app is self)
         self._own_shared()
 
 
@@ -579,8 +627,7 @@ def shared_task(function: Any = None, /, **options: Any) -> Any:
     if task.name in _shared:
         return _shared[task.name]
     _shared[task.name] = task
-    if "base" in options:
-        _with_own_class.add(task.name)
+    task.has_default_class = "base" not in options
     for app in list(_apps):
         app.tasks.setdefault(task.name, task)
         app._own_shared()

@@ -58,10 +58,10 @@ def declare(channel: Channel, queue: Queue) -> DeclaredQueue:
         auto_delete=queue.auto_delete,
         arguments=queue.arguments,
     )
-    exchange = queue.exchange
-    if exchange is not None and exchange.name:
-        declare_exchange(channel, exchange)
-        channel.bind_queue(queue.name, exchange.name, queue.routing_key)
+    for one in queue.all_bindings:
+        if not one.exchange.no_declare:
+            declare_exchange(channel, one.exchange)
+        channel.bind_queue(queue.name, one.exchange.name, one.routing_key, arguments=one.arguments)
     return made
 
 

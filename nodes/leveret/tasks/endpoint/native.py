@@ -62,10 +62,12 @@ async def declare(channel: Channel, queue: Queue) -> DeclaredQueue:
         auto_delete=queue.auto_delete,
         arguments=queue.arguments,
     )
-    exchange = queue.exchange
-    if exchange is not None and exchange.name:
-        await declare_exchange(channel, exchange)
-        await channel.bind_queue(queue.name, exchange.name, queue.routing_key)
+    for one in queue.all_bindings:
+        if not one.exchange.no_declare:
+            await declare_exchange(channel, one.exchange)
+        await channel.bind_queue(
+            queue.name, one.exchange.name, one.routing_key, arguments=one.arguments
+        )
     return made
 
 

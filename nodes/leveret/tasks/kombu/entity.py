@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from leveret.tasks.routing import Exchange, Queue
+from leveret.tasks.routing import Exchange, Queue, binding
 
-__all__ = ["Exchange", "Queue"]
+__all__ = ["Exchange", "Queue", "binding"]

@@ -281,7 +281,7 @@ def active_queues(worker: Controlled, _said: dict[str, Any]) -> object:
 def _described(exchange: Exchange) -> dict[str, Any]:
     """Return an exchange as kombu describes it."""
     arguments = dict(exchange.arguments) or None
-    return {**vars(exchange), "arguments": arguments, "no_declare": False, "passive": False}
+    return {**vars(exchange), "arguments": arguments, "passive": False}
 
 
 @verb

@@ -183,7 +183,8 @@ class Endings:
             else:
                 result.messages.append(answered)
         elif ended.state == states.RETRY:
-            batch.messages.append(self._again(request, ended.value))
+            if ended.value.sig is not None:  # otherwise the program has sent the next try itself
+                batch.messages.append(self._again(request, ended.value))
             add_last(ended.state, told(ended.value), ended.traceback)
         elif ended.state == states.IGNORED and request.failure is not None:
             add_last(*request.failure)

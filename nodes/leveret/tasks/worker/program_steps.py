@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -32,13 +33,14 @@ AGAIN_S: Final = 30.0
 class Steps:
     """Those of one worker, which each of them gets."""
 
-    def __init__(self, app: App, worker: object) -> None:
+    def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
         self._blueprint = Blueprint({*app.steps["worker"], *app.steps["consumer"]})
         self._worker = worker
+        self._options = options
 
     def start(self) -> list[Consumer]:
         """Begin all; return what they want to take."""
-        self._blueprint.apply(self._worker).start(self._worker)
+        self._blueprint.apply(self._worker, **self._options).start(self._worker)
         consumers: list[Consumer] = []
         for step in self._blueprint.order:
             if isinstance(step, ConsumerStep):

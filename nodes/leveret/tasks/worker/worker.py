@@ -130,6 +130,8 @@ class Worker(Controlled):
         )
         self._heartbeat_s = HEARTBEAT_S if heartbeats is True else float(heartbeats)
         self._beat = Beat(app) if beat else None
+        self.options: dict[str, Any] = {}
+        """What the bootsteps get as keyword arguments."""
         self._connect = connect_to
         self._record = record
         self._lost = lost or Lost()
@@ -141,6 +143,10 @@ class Worker(Controlled):
             ClientError: there is no broker, or it does not want this worker.
         """
         signals.worker_init.send(self)
+        routes = self.app.routes
+        self.queues += [
+            one for one in map(routes.queue, routes.queues.added) if one not in self.queues
+        ]
         is_patient = self.app.conf.broker_connection_retry_on_startup
         connect_to = patient(self._connect, until=self._stop) if is_patient else self._connect
         async with (
@@ -219,7 +225,7 @@ class Worker(Controlled):
     @asynccontextmanager
     async def _steps(self, link: TrioLink, beside: trio.Nursery) -> AsyncGenerator[None]:
         """Have the program's own parts of the worker begin and end."""
-        steps = Steps(self.app, self)
+        steps = Steps(self.app, self, self.options)
         try:
             for consumer in steps.start():
                 beside.start_soon(_keep_on, link.connection, partial(take, self.app, consumer))
@@ -258,7 +264,9 @@ class Worker(Controlled):
                         try:
                             await link.declare(queue)
                             async with channel.consume(
-                                queue.name, prefetch=0, arguments=AT_ONCE
+                                queue.name,
+                                prefetch=0,
+                                arguments={**AT_ONCE, **(queue.consumer_arguments or {})},
                             ) as deliveries:
                                 if queue.name not in self._consumers:
                                     self._consumers[queue.name] = scope
