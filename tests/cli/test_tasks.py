@@ -41,7 +41,11 @@ def farm(leveret_blocking_broker, tmp_path, monkeypatch):
 
 
 def test_a_worker_is_started_asked_told_and_stopped(farm):
-    started = run("multi", "start", "w1", "-A", "farm", "-c", 2)
+    before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as in a script's background job
+    try:
+        started = run("multi", "start", "w1", "-A", "farm", "-c", 2)
+    finally:
+        signal.signal(signal.SIGINT, before)
     try:
         assert "w1@" in started.output
         assert "OK" in started.output

@@ -404,3 +404,11 @@ async def test_a_worker_consumes_an_added_queue_with_several_bindings(app, add, 
     async with leveret_worker(app):
         for key in ("png.large", "wav"):
             assert 3 == await (await app.call_async(add.s(1, 2), exchange=media, routing_key=key))
+
+
+def test_the_broker_of_the_environment_wins_over_later_assignments(monkeypatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", "amqp://from-the-environment")
+    app = App(set_as_current=False)
+    app.conf.update(BROKER_URL="redis://from-the-program")
+
+    assert "amqp://from-the-environment" == app.conf.broker_url

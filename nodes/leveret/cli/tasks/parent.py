@@ -98,7 +98,8 @@ class _Parent:
                 return self._begun(lost, reads, quick)
             os.close(reads)
             for number, handler in handlers.items():
-                if handler != signal.SIG_IGN:  # as SIGHUP behind nohup
+                # nohup is obeyed. A script's `&` ignores SIGINT, but Celery stops for it anyway.
+                if number != signal.SIGHUP or handler != signal.SIG_IGN:
                     signal.signal(number, self._pass_on)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
             begun_at = time.monotonic()

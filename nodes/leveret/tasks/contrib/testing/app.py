@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 from leveret.tasks import current
-from leveret.tasks.app import App
+from leveret.tasks.app import URLS, App
 
 
 def TestApp(  # noqa: N802 - Celery's name
@@ -18,6 +19,8 @@ def TestApp(  # noqa: N802 - Celery's name
     options.pop("enable_logging", None)
     app = App(name or "celery.tests", **options)
     app.conf.update(config or {})
+    if config and config.get("broker_url") and os.environ.get(URLS["broker_url"]):
+        app.conf.force("broker_url", config["broker_url"])  # not the developer's own broker
     return app
 
 
