@@ -29,6 +29,14 @@ def run(*words):
     return CliRunner().invoke(cli, [str(word) for word in words])
 
 
+@pytest.fixture(autouse=True)
+def _ctrl_c_works():
+    """A script's background job ignores SIGINT, and the tests may run in one."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
+
+
 @pytest.fixture
 def farm(leveret_blocking_broker, tmp_path, monkeypatch):
     (tmp_path / "farm.py").write_text(FARM.format(url=leveret_blocking_broker.url))
@@ -41,11 +49,8 @@ def farm(leveret_blocking_broker, tmp_path, monkeypatch):
 
 
 def test_a_worker_is_started_asked_told_and_stopped(farm):
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as in a script's background job
-    try:
-        started = run("multi", "start", "w1", "-A", "farm", "-c", 2)
-    finally:
-        signal.signal(signal.SIGINT, before)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the worker must stop for it all the same
+    started = run("multi", "start", "w1", "-A", "farm", "-c", 2)
     try:
         assert "w1@" in started.output
         assert "OK" in started.output
