@@ -406,7 +406,7 @@ async def test_a_worker_consumes_an_added_queue_with_several_bindings(app, add, 
             assert 3 == await (await app.call_async(add.s(1, 2), exchange=media, routing_key=key))
 
 
-def test_the_broker_of_the_environment_wins_over_later_assignments(monkeypatch):
+def test_the_broker_of_the_environment_wins_over_a_later_update(monkeypatch):
     monkeypatch.setenv("CELERY_BROKER_URL", "amqp://from-the-environment")
     app = App(set_as_current=False)
     app.conf.update(BROKER_URL="redis://from-the-program")

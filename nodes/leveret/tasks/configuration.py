@@ -1,9 +1,9 @@
 """An app's configuration: where settings come from, and which value counts.
 
 An assignment, `conf.update` and the app's arguments win over `config_from_object`, and that wins
-over the defaults. Only the command line and the environment's URLs win over all of them.
-A configuration object is read whenever a setting is needed, so that a test may
-change it, for example by Django's `override_settings`.
+over the defaults. The environment's URLs win over all but an assignment. A configuration object is
+read whenever a setting is needed, so that a test may change it, for example by Django's
+`override_settings`.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class Configuration(MutableMapping[str, Any]):
         object.__setattr__(self, "_before_reading", before_reading)
         object.__setattr__(self, "_before_schedule", before_schedule)
         object.__setattr__(self, "_set", {})
-        object.__setattr__(self, "_forced", set())
+        object.__setattr__(self, "_pinned", set())
         object.__setattr__(self, "_own", {})
         object.__setattr__(self, "_source", _NOTHING)
         object.__setattr__(self, "_defaults", [])
@@ -204,13 +204,18 @@ class Configuration(MutableMapping[str, Any]):
         known = known_name(name)
         if known is None and (meant := likely_meant(name)) is not None:
             log.warning("there is no setting %s: did you mean %s?", name, meant)
-        if (known or name) not in self._forced:
-            self._set[known or name] = converted(known or name, value)
+        self._set[known or name] = converted(known or name, value)
 
-    def force(self, name: str, value: object) -> None:
-        """Set a value that the program's own assignments don't change."""
-        self._set[name] = converted(name, value)
-        self._forced.add(name)
+    def pin(self, name: str, value: object) -> None:
+        """Set a value that only an assignment changes, and `update` doesn't."""
+        self[name] = value
+        self._pinned.add(name)
+
+    def update(self, values: Any = (), /, **more: object) -> None:
+        """Set several settings, except those that are pinned."""
+        for name, value in dict(values, **more).items():
+            if known_name(name) not in self._pinned:
+                self[name] = value
 
     def __delitem__(self, name: str) -> None:
         del self._set[known_name(name) or name]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
@@ -13,7 +12,6 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.tasks import App, clock
-from leveret.tasks.app import URLS
 from leveret.tasks.endpoint.awaiting import on_asyncio
 from leveret.tasks.endpoint.beside import nursery_beside
 from leveret.tasks.worker import Worker
@@ -63,8 +61,6 @@ async def worker(
     def now() -> datetime:
         return zero + timedelta(seconds=passes.current_time())
 
-    if os.environ.get(URLS["broker_url"]):  # a test must not use the developer's own broker
-        app.conf.force("broker_url", url)
     app.conf.broker_url = url
     made = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says
     with (

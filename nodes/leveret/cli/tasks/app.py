@@ -88,7 +88,7 @@ def app_of(app_name: str | None, broker: str | None = None) -> App:
     with of_the_project():
         app = find_app(app_name) if bound is None or app_name else bound
         if broker:
-            app.conf.force("broker_url", broker)
+            app.conf.broker_url = broker
     return app
 
 

@@ -176,7 +176,7 @@ class App(Producer):
         self.conf.update(settings)
         for name, variable in URLS.items():
             if os.environ.get(variable):  # of the place where the program runs: it goes first
-                self.conf.force(name, os.environ[variable])
+                self.conf.pin(name, os.environ[variable])
         for name, function in STANDARD.items():
             self.task(name=name, bind=True)(function)
         if set_as_current:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 from leveret.tasks import current
-from leveret.tasks.app import URLS, App
+from leveret.tasks.app import App
 
 
 def TestApp(  # noqa: N802 - Celery's name
@@ -18,9 +17,8 @@ def TestApp(  # noqa: N802 - Celery's name
     options = {"set_as_current": False, "backend": "rpc://", **options}
     options.pop("enable_logging", None)
     app = App(name or "celery.tests", **options)
-    app.conf.update(config or {})
-    if config and config.get("broker_url") and os.environ.get(URLS["broker_url"]):
-        app.conf.force("broker_url", config["broker_url"])  # not the developer's own broker
+    for setting, value in (config or {}).items():
+        app.conf[setting] = value  # unlike `update`, this wins over the developer's environment
     return app
 
 
