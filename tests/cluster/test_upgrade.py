@@ -1,4 +1,4 @@
-"""Nodes of the first release and of this program in one cluster: up one by one, and back by one."""
+"""Nodes of an earlier program and of this one in one cluster: up one by one, and back by one."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ GAP_MAX_S = 3.0
 AGREED_WITHIN_S = 15.0
 
 
-@pytest.fixture(scope="session")
-def old(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The environment of the first release's program."""
-    return released.environment(tmp_path_factory.mktemp("released"))
+@pytest.fixture
+def old(tmp_path_factory: pytest.TempPathFactory, old_format: int) -> dict[str, str]:
+    """The environment of an earlier program."""
+    return released.environment(tmp_path_factory.mktemp("released"), released.COMMITS[old_format])
 
 
 @pytest.fixture
 def members(tmp_path: Path, old: dict[str, str]) -> Iterator[list[LeveretProcess]]:
-    """Three nodes of the first release that serve."""
+    """Three nodes of an earlier program that serve."""
     members = nodes.members(tmp_path)
     try:
         for member in members:
@@ -69,9 +69,11 @@ def wait_format(member: LeveretProcess, number: int) -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.parametrize("old_format", released.COMMITS)
 def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     members: list[LeveretProcess],
     old: dict[str, str],
+    old_format: int,
     connect: Opener,
     publish: Callable[..., Publisher],
     consume: Callable[..., Consumer],
@@ -103,7 +105,7 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     replace(1, None)
     replace(1, old)
     replace(1, None)
-    assert 1 == status(members[0]).format
+    assert old_format == status(members[0]).format
     wait_alike(members)
     replace(2, None)
     wait_format(members[0], NEWEST_FORMAT)

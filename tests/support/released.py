@@ -1,4 +1,4 @@
-"""The first release's program, out of the repository's history, to run beside the present one."""
+"""Earlier programs, out of the repository's history, to run beside the present one."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ import pytest
 ROOT = Path(__file__).parents[2]
 COMMIT = "6fa3d11"
 """What counts as the first release: it knows format 1."""
+COMMITS = {1: COMMIT, 3: "c9f7d6c"}
+"""The versions from which clusters must be able to upgrade, by their formats."""
 
 
-def environment(folder: Path) -> dict[str, str]:
+def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
     """Unpack the program into `folder`; return the environment in which it runs.
 
     Skips the test where the clone does not reach so far back.
     """
     archive = subprocess.run(
-        ["git", "archive", COMMIT, "cluster", "nodes"], cwd=ROOT, capture_output=True, check=False
+        ["git", "archive", commit, "cluster", "nodes"], cwd=ROOT, capture_output=True, check=False
     )
     if archive.returncode:
-        pytest.skip(f"{COMMIT} is not in this clone: {archive.stderr.decode().strip()}")
+        pytest.skip(f"{commit} is not in this clone: {archive.stderr.decode().strip()}")
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
         files.extractall(folder, filter="data")
     # Before the installed package, whose path is the same for all else.
