@@ -293,6 +293,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self._pass_to(sequence)",
             "yield Delivery(sequence, location, redelivered=False)\ncontinue",
         ),
+        Edit(_DISPATCH + "_take_fresh", "state.next, state.mark)", "state.next)"),
         simulator="scene",
     ),
     "given-back-unmarked": Mutation(

@@ -249,6 +249,22 @@ def test_what_came_back_late_and_unseen_is_marked_for_its_own_client_too() -> No
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True)]
 
 
+def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again() -> None:
+    dispatcher, stuck, other = fresh_dispatcher(2), consumer(1), consumer(2)
+    dispatcher.add(stuck)
+    dispatcher.add(other)
+    assert {1: [1], 2: [2]} == handed(dispatcher)
+    dispatcher.remove(stuck)
+    dispatcher.give_back(stuck, [1], delivered=False)
+    dispatcher._state.append(2, 0, array("I", [10]))
+    assert {2: [1, 3]} == handed(dispatcher)
+
+    dispatcher.give_back(other, [1, 3], delivered=False)
+
+    [(_, deliveries)] = dispatcher.dispatch()
+    assert [(1, True), (3, False)] == [(one.sequence, one.redelivered) for one in deliveries]
+
+
 def test_below_the_mark_of_an_earlier_leader_messages_count_as_redelivered() -> None:
     dispatcher = Dispatcher(queue_with(3, mark=2))
     dispatcher.add(consumer(1))

@@ -650,8 +650,6 @@ class Dispatcher:
 
     def _hand(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         sequence = delivery.sequence
-        if delivery.redelivered and not consumer.no_ack:
-            self._marked.add(sequence)
         if sequence < self.cursor:
             del self._returned[sequence]
         elif consumer.selection is not None:
@@ -667,6 +665,8 @@ class Dispatcher:
             delivery = delivery._replace(redelivered=delivery.redelivered or is_passed)
         if not delivery.redelivered:
             consumer.newest = max(consumer.newest, sequence)
+        elif not consumer.no_ack:
+            self._marked.add(sequence)
         consumer.unwritten += 1
         consumer.unwritten_bytes += delivery.location.size
         if not consumer.no_ack:
