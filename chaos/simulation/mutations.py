@@ -12,8 +12,8 @@ from __future__ import annotations
 import inspect
 import sys
 import textwrap
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from types import CodeType, FunctionType
@@ -439,14 +439,18 @@ class DoesNotFit(Exception):
     """An edit's old text is not in the product any more; say it in its new words."""
 
 
+def mutated(name: str) -> AbstractContextManager[None]:
+    """Plant a mistake for the length of a context; none if the name is empty."""
+    return edited(MUTATIONS[name].edits if name else ())
+
+
 @contextmanager
-def mutated(name: str) -> Iterator[None]:
-    """Plant a mistake for the length of a context; none if the name is empty.
+def edited(edits: Iterable[Edit]) -> Iterator[None]:
+    """Change the product's code for the length of a context.
 
     Raises:
         DoesNotFit: the product has changed there.
     """
-    edits = MUTATIONS[name].edits if name else ()
     originals: list[tuple[FunctionType, CodeType]] = []
     try:
         for edit in edits:

@@ -38,6 +38,8 @@ class History:
         """Starts, watches and updates whose senders wait for an answer."""
         self.end: Record | None = None
         self.pause: Record | None = None
+        self.pauses: list[Record] = []
+        """Those since the last record about a step."""
         self.is_listed = False
         """Whether a binding may list the run as paused or ended."""
         self.restarts = 0
@@ -129,6 +131,7 @@ class History:
         if place in self.outcomes or (record.kind == records.BEGUN and place in self.steps):
             return False
         self.steps.setdefault(place, record)
+        self.pauses.clear()
         if record.kind == records.BEGUN:
             self._by_key[self.key(place)] = record
         elif record.kind == records.CLOSED:
@@ -148,6 +151,7 @@ class History:
                 self._retry(record.place)
             case records.PAUSED:
                 self.pause, self.is_listed = record, True
+                self.pauses.append(record)
             case records.RESUMED:
                 self.pause, self.is_listed = None, False
             case records.ENDED if self.end is None:

@@ -1,18 +1,20 @@
-"""Runs of workflows while workers and nodes are killed at random moments.
+"""A seeded simulation: orders run on three nodes in memory while workers and nodes are killed.
 
-    python -m tests.tasks.workflows.kills worker 20     # seeds 0 to 19
-    python -m tests.tasks.workflows.kills node 20 7     # seed 7 alone
+    python -m tests.tasks.workflows.kills 20              # each fault with the seeds 0 to 19
+    python -m tests.tasks.workflows.kills 20 nodes        # only this fault
+    python -m tests.tasks.workflows.kills 20 mistakes     # finds a seed for each planted mistake
 
-All of it is in memory and in virtual time. What went wrong is told with its seed.
+It runs the real workers, clients and nodes in virtual time, so a seed repeats its run.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
-import time
+from contextlib import ExitStack, closing
+from contextvars import ContextVar
 from datetime import datetime, timedelta
-from functools import partial
+from itertools import count
 from random import Random
 from unittest.mock import patch
 
@@ -20,112 +22,193 @@ import trio
 from trio._core._run import _r
 from trio.testing import MockClock
 
-from leveret.tasks import App
+from chaos.simulation.mutations import Edit, edited
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH, kill_nodes
-from tests.tasks.workflows.lives import Life, Payments
+from tests.tasks.workflows.lives import Life
+from tests.tasks.workflows.orders import Payments, customer, dying_at_each_write, items_of, shop
 
-RUNS = 8
-WITHIN_S = 300.0
-AWAY_S = 1.0
+FAULTS = ("none", "points", "workers", "cuts", "nodes", "outages", "all")
+"""points: a worker dies before and after each of its writes. cuts: a worker loses its connection,
+and goes on with its steps. nodes: they die in turn. outages: they die together."""
+ORDERS = 4
+WITHIN_S = 600.0
+FAULTS_FOR_S = 60.0
+HERE = "leveret.tasks.workflows"
+
+MISTAKES = {
+    "keys differ between workers": (
+        "points",
+        Edit("leveret.histories.history:History.key", "self.start.id,", "f'{id(self)}',"),
+    ),
+    "two workers share a run": (
+        "none",
+        Edit("leveret.client.channel:Channel.consume", "exclusive=exclusive", "exclusive=False"),
+    ),
+    "the last wake-up is acknowledged early": (
+        "points",
+        Edit(
+            f"{HERE}.activation:Activation._follow",
+            "await self._ack_spare_wakeups()",
+            "[await one.ack() for one in list(self._wakeups)]",
+        ),
+    ),
+    "a step that has begun counts as sent": (
+        "points",
+        Edit(
+            f"{HERE}.steps:Steps._next_action",
+            "if not step.is_sent:",
+            "if step.begun.number > self._inherited and not step.is_sent:",
+        ),
+    ),
+    "a timer lives only in the worker": (
+        "none",
+        Edit(f"{HERE}.steps:Steps._set_timer", "await self._writer.wake_at(", "("),
+    ),
+    "a restart drops unread signals": (
+        "none",
+        Edit("leveret.histories.history:History.used_by", "unread | ", ""),
+    ),
+    "an end is reported only by the worker that recorded it": (
+        "points",
+        Edit(
+            f"{HERE}.activation:Activation._after_end",
+            "if self.reader.marks:",
+            "if self.reader.marks:\n    pass\nelif False:",
+        ),
+    ),
+    "the last outcome of a step counts": (
+        "cuts",
+        Edit(
+            "leveret.histories.history:History._add_step",
+            "place = record.place",
+            "place = record.place\nif place in self.outcomes and record.kind == records.DONE:\n"
+            "    self.outcomes[place].body = record.body",
+        ),
+    ),
+}
+"""Each with the fault that shows it."""
+
+_life: ContextVar[Life | None] = ContextVar("life", default=None)
 
 
-def shop(url: str, payments: Payments, rng: Random) -> App:
-    """The app as each process has it."""
-    app = App("shop", broker=url, backend="rpc://", set_as_current=False)
+class Scenario:
+    def __init__(self, seed: int, fault: str, payments: Payments) -> None:
+        self.seed, self.fault, self.payments = seed, fault, payments
+        self.rng = Random(f"{fault} {seed}")
+        self.wrong: list[str] = []
+        self.calls = 0
+        self.points: set[str] = set()
 
-    async def work(key: str, amount: int) -> int:
-        await trio.sleep(rng.choice((0, 0.01, 0.5)))
-        payments.charge(key, amount)
-        return amount
+    def has(self, fault: str) -> bool:
+        return self.fault in {fault, "all"} and trio.current_time() < FAULTS_FOR_S
 
-    @app.task(name="pay", bind=True)
-    async def pay(self, amount):
-        return await work(self.request.id, amount)
+    def app(self, url: str):
+        return shop(url, self.payments, nap_s=3, work_s=lambda: self.rng.choice((0, 0.01, 0.7)))
 
-    async def branch(flow, amount):
-        await flow.sleep(rng.choice((0.5, 7)))
-        return await flow.call(work, flow.key, amount)
+    async def live(self, url: str) -> None:
+        """Run a worker, and start it again whenever it is killed."""
+        while True:
+            life = Life(self.app(url))
+            _life.set(life)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.harm, life)
+                await life.run()
+                nursery.cancel_scope.cancel()
+            await trio.sleep(0.2)
 
-    @app.workflow
-    async def order(flow, number):
-        total = await flow.call(work, flow.key, 100 * number + 1)
-        total += await flow.call(pay, 100 * number + 2)
-        async with flow.open_nursery() as nursery:
-            nursery.start_soon(branch, flow, 100 * number + 3)
-            nursery.start_soon(flow.call, pay, 100 * number + 4)
-            total += await flow.call(work, flow.key, 100 * number + 5)
-        total += await flow.wait_for("more", timeout=600)
-        await flow.sleep(8)
-        return total + await flow.call(work, flow.key, 100 * number + 6)
+    async def harm(self, life: Life) -> None:
+        while self.has("workers") or self.has("cuts"):
+            await trio.sleep(self.rng.uniform(0.5, 4))
+            if self.has("workers") and (self.fault != "all" or self.rng.random() < 0.5):
+                life.kill()
+            elif life.is_connected:
+                come_back = life.cut_off()
+                await trio.sleep(self.rng.uniform(0.1, 3))
+                come_back()
 
-    return app
+    async def outages(self, group) -> None:
+        while self.has("outages"):
+            await trio.sleep(self.rng.uniform(1, 5))
+            for number in (1, 2, 3):
+                await group.kill(number)
+            await trio.sleep(1)
+            async with trio.open_nursery() as nursery:
+                for number in (1, 2, 3):
+                    nursery.start_soon(group.start, number)
+
+    def is_new(self, point: str) -> bool:
+        is_new = _life.get() is not None and point not in self.points
+        self.points |= {point} if is_new else set()
+        return is_new
+
+    async def die(self) -> None:
+        _life.get().kill()
+        await trio.sleep_forever()
+
+    async def order(self, app, number: int) -> None:
+        with trio.move_on_after(WITHIN_S):
+            self.wrong += await customer(app, number, lambda: self.rng.uniform(0, 4))
+            return
+        self.wrong.append(f"order {number} did not end")
+
+    async def run(self) -> None:
+        numbers = [self.seed % 4] if self.fault == "points" else range(ORDERS)
+        async with cluster(3, seed=self.seed) as group, trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(self.live, group.url)
+            app = self.app(group.url)
+            app.conf.task_publish_timeout = WITHIN_S
+            async with app.open(), trio.open_nursery() as ordering:
+                if self.has("nodes"):
+                    nursery.start_soon(kill_nodes, group, self.rng)
+                elif self.has("outages"):
+                    nursery.start_soon(self.outages, group)
+                for number in numbers:
+                    ordering.start_soon(self.order, app, number)
+            nursery.cancel_scope.cancel()
+        expected = {number: items_of(number) for number in numbers}
+        self.wrong += self.payments.problems(expected)
+        self.calls = self.payments.count()
+        if self.fault == "none" and self.calls != sum(map(len, expected.values())):
+            self.wrong.append("a step ran twice, although nothing failed")
 
 
-async def live(url: str, payments: Payments, rng: Random, *, dies: bool) -> None:
-    """A worker that is started again whenever it was killed."""
-    while True:
-        life = Life(shop(url, payments, rng))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(life.run)
-            await trio.sleep(rng.uniform(0.5, 6) if dies else float("inf"))
-            life.kill()
-        await trio.sleep(AWAY_S)
-
-
-async def one(app: App, number: int, rng: Random) -> str | None:
-    """Start a run, give it a signal, and return what is wrong with its end."""
-    with trio.move_on_after(WITHIN_S):
-        await trio.sleep(rng.uniform(0, 5))
-        (order,) = app.workflows.values()
-        run = await order.send(number)
-        await trio.sleep(rng.uniform(0, 10))
-        await run.signal_async("more", 7)
-        total = await run
-        wanted = 4 * 100 * number + 1 + 2 + 5 + 6 + 7
-        return None if total == wanted else f"run {number} gave {total}, not {wanted}"
-    return f"run {number} did not end"
-
-
-async def scenario(seed: int, victim: str) -> list[str]:
-    """Return what went wrong."""
-    rng, payments = Random(f"{victim} {seed}"), Payments()
-    passes, wrong = trio.lowlevel.current_clock(), []
+def run(seed: int, fault: str) -> Scenario:
+    """Run a scenario; its `wrong` says what went wrong."""
+    _r.seed(seed)  # the order in which trio runs its tasks
+    passes = MockClock(autojump_threshold=0)
 
     def now() -> datetime:
         return EPOCH + timedelta(seconds=passes.current_time())
 
-    async def check(number: int) -> None:
-        found = await one(app, number, rng)
-        wrong.extend([found] if found else [])
-
-    with patch("leveret.tasks.clock.now", now):
-        async with cluster(3, seed=seed) as group, trio.open_nursery() as nursery:
-            for _ in range(2):
-                nursery.start_soon(partial(live, group.url, payments, rng, dies=victim == "worker"))
-            if victim == "node":
-                nursery.start_soon(kill_nodes, group, rng)
-            app = shop(group.url, payments, rng)
-            async with app.open(), trio.open_nursery() as checking:
-                for number in range(RUNS):
-                    checking.start_soon(check, number)
-            nursery.cancel_scope.cancel()
-    amounts = sorted(payments.charged.values())
-    if amounts != [100 * number + step for number in range(RUNS) for step in range(1, 7)]:
-        wrong.append(f"charged {amounts}")
-    return wrong
+    with ExitStack() as stack:
+        scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())))
+        stack.enter_context(patch("leveret.tasks.clock.now", now))
+        stack.enter_context(patch("leveret.tasks.ids._counter", count()))
+        if fault == "points":
+            stack.enter_context(dying_at_each_write(scenario.is_new, scenario.die))
+        trio.run(scenario.run, clock=passes)
+    return scenario
 
 
-def run(seed: int, victim: str) -> list[str]:
-    _r.seed(seed)  # the order in which trio runs its tasks
-    return trio.run(scenario, seed, victim, clock=MockClock(autojump_threshold=0))
+def run_with_mistake(name: str, seed: int) -> list[str]:
+    """Return what the simulation finds if this mistake is planted."""
+    fault, edit = MISTAKES[name]
+    with edited([edit]), patch(f"{__name__}.WITHIN_S", 60.0):
+        return run(seed, fault).wrong
 
 
 if __name__ == "__main__":
     logging.getLogger("leveret").setLevel(logging.CRITICAL)
-    killed, seeds = sys.argv[1], [int(seed) for seed in sys.argv[3:]]
-    for seed in seeds or range(int(sys.argv[2])):
-        begun = time.perf_counter()
-        wrong = run(seed, killed)
-        took = f"{time.perf_counter() - begun:.1f} s"
-        print(seed, took, *wrong or ["well"], flush=True)
+    seeds, chosen, failures = range(int(sys.argv[1])), sys.argv[2:] or FAULTS, 0
+    for mistake in MISTAKES if chosen == ["mistakes"] else ():
+        found = ((seed, wrong) for seed in seeds if (wrong := run_with_mistake(mistake, seed)))
+        print(mistake, next(found, "NOT FOUND"), flush=True)
+    for kind in (one for one in chosen if one != "mistakes"):
+        for number in seeds:
+            ended = run(number, kind)
+            failures += bool(ended.wrong)
+            said = f"{kind} {number}: {ended.calls} calls, {len(ended.points)} points"
+            print(said, *ended.wrong, sep="; ", flush=True)
+    sys.exit(failures > 0)

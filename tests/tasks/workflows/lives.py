@@ -54,11 +54,16 @@ class Life:
         except* ConnectionClosed:
             assert self._scope.cancel_called
 
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and self._connection.is_connected
+
     def kill(self) -> None:
         """Have it end without a word, as SIGKILL does."""
         self._scope.cancel()
-        self._connection._scope.cancel()
-        self._connection._core.end(ConnectionClosed("killed"))
+        if self._connection is not None:
+            self._connection._scope.cancel()
+            self._connection._core.end(ConnectionClosed("killed"))
 
     def cut_off(self) -> Callable[[], None]:
         """Have the broker lose it, while it goes on; return what brings it back."""

@@ -1,10 +1,15 @@
-"""What holds when workers and nodes are killed; `kills.py` runs it with more seeds."""
+"""The simulation, with one seed; `kills.py` runs it with more."""
 
 import pytest
 
-from tests.tasks.workflows.kills import run
+from tests.tasks.workflows.kills import MISTAKES, run, run_with_mistake
 
 
-@pytest.mark.parametrize("victim", ["worker", "node"])
-def test_runs_end_whatever_is_killed_and_charge_once(victim):
-    assert [] == run(0, victim)
+@pytest.mark.parametrize("fault", ["none", "points", "all", "outages"])
+def test_orders_end_and_are_charged_once_whatever_is_killed(fault):
+    assert [] == run(0, fault).wrong
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_the_simulation_finds_a_planted_mistake(mistake):
+    assert any(run_with_mistake(mistake, seed) for seed in range(20))

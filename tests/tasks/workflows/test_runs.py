@@ -210,17 +210,21 @@ async def test_code_that_does_not_do_the_same_each_time_is_found_by_replays(
 
 
 @pytest.mark.usefixtures("_virtual_time")
-async def test_a_run_that_kills_its_workers_is_paused(app, done, leveret_broker, autojump_clock):
-    async def deadly():
-        done.append("deadly")
-        lives[-1].kill()
-        await trio.sleep_forever()
+async def test_a_run_that_kills_its_workers_is_paused_and_its_neighbour_continues(
+    app, done, leveret_broker, autojump_clock
+):
+    async def step(is_deadly):
+        await trio.sleep(0.5 if is_deadly else 1)
+        if is_deadly and not is_fixed:
+            done.append("deadly")
+            lives[-1].kill()
+            await trio.sleep_forever()
 
     @app.workflow
-    async def poison(flow):
-        await flow.call(deadly)
+    async def main(flow, is_deadly):
+        await flow.call(step, is_deadly)
 
-    lives = []
+    lives, is_fixed = [], False
     app.conf.broker_url = leveret_broker.url
 
     async def live():
@@ -231,13 +235,16 @@ async def test_a_run_that_kills_its_workers_is_paused(app, done, leveret_broker,
 
     async with app.open(), trio.open_nursery() as nursery:
         nursery.start_soon(live)
-        run = await poison.send()
-        await trio.sleep(60)
-        await jump(autojump_clock, DAY)
-        assert "PAUSED" == await run.status_async()
+        poison = await main.start_async("poison", is_deadly=True)
+        neighbour = await main.start_async("neighbour", is_deadly=False)
+        await trio.sleep(40)
+        assert ("PAUSED", 10) == (await poison.status_async(), len(done))
+        await trio.sleep(130)
+        await neighbour
+        assert ("PAUSED", 12) == (await poison.status_async(), len(done))
+        is_fixed = True
+        await poison
         nursery.cancel_scope.cancel()
-
-    assert 10 == len(done)
 
 
 @pytest.mark.usefixtures("_virtual_time")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
@@ -46,6 +47,8 @@ DEATHS_MAX: Final = 10
 """A run is paused if so many of its workers die in a row, without any progress."""
 RECHECK_MAX_S: Final = 60
 """The longest time until a worker tries a paused run again."""
+DEADLY_DOUBLINGS_MAX: Final = 8
+"""How often this time doubles for a run whose workers keep dying: up to about eight hours."""
 _MOVES: Final = frozenset({records.DONE, records.FAILED, records.SIGNAL, records.CANCEL})
 
 
@@ -111,9 +114,8 @@ class Activation:
             return await self._without_start()
         if history.end is not None:
             return await self._after_end(history.end)
-        is_deadly = history.pause is not None and history.pause.name == WorkerLostError.__name__
-        if self.reader.deaths >= DEATHS_MAX or (is_deadly and not self._woken_by(records.RESUME)):
-            reason = f"{DEATHS_MAX} workers died in a row while they ran a step of this run"
+        if self._is_deadly():
+            reason = f"{DEATHS_MAX} workers died in a row while they had this run"
             return await self._pause(WorkerLostError(reason))
         await self._catch_up()
         if self._broken is None and history.is_listed:
@@ -126,6 +128,14 @@ class Activation:
             return await self._pause(self._broken)
         assert self._replay.scheduler.outcome is not None
         return await self._end(self._replay.scheduler.outcome)
+
+    def _is_deadly(self) -> bool:
+        """Say whether the run seems to kill its workers, and it isn't time for another try."""
+        pauses = self._history.pauses
+        if not pauses or pauses[-1].name != WorkerLostError.__name__:
+            return self.reader.deaths >= DEATHS_MAX
+        is_tried = self._woken_by(records.RESUME) or self._woken_by(records.RECHECK)
+        return self.reader.deaths > 0 or (self._history.pause is not None and not is_tried)
 
     async def _catch_up(self) -> None:
         """Feed the new records to the code. Whatever goes wrong there pauses the run."""
@@ -259,18 +269,29 @@ class Activation:
         # Workers with different code give different reasons, which must not fill the history.
         is_new = pause is None or pause.name != type(error).__name__
         rechecks = self._woken_by(records.RECHECK)
-        if (is_new or rechecks) and not isinstance(error, WorkerLostError):
+        if is_new or rechecks:
             count = 1 + max((recheck.after for recheck in rechecks), default=-1)
-            due_ms = messages.now_ms() + 1000 * min(2 ** min(count, 16), RECHECK_MAX_S)
+            due_ms = messages.now_ms() + int(1000 * self._recheck_s(error, count))
             await self._writer.wake_at(Record(records.RECHECK, after=count), due_ms)
         if is_new or self._woken_by(records.RESUME):
             reason = reason_of(error)
             log.error("run %s is paused: %s", self._run, reason)
             body = reason.encode(errors="replace")
             await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
+        if self._history.retries:  # it may still be listed as failed
+            failed = records.listing(self._workflow.name, records.FAILURE)
+            await self.reader.channel.unbind_queue(self._run, failed)
         await self._list_as(records.IS_PAUSED)
         await self._answer_queries()
         return done
+
+    def _recheck_s(self, error: BaseException, count: int) -> float:
+        if not isinstance(error, WorkerLostError):
+            return float(min(2 ** min(count, 16), RECHECK_MAX_S))
+        # All runs in a worker die with the guilty one, so each is tried at its own time.
+        spread = 1 + zlib.crc32(self._run.encode()) / 2**32
+        doublings = min(count + len(self._history.pauses), DEADLY_DOUBLINGS_MAX)
+        return float(RECHECK_MAX_S * 2**doublings * spread)
 
     async def _without_start(self) -> list[Delivered]:
         """Wait for the start, which may still be on its way. A cancel deletes the history."""

@@ -67,7 +67,7 @@ class Reader:
         """The marks of other workers. They have died, or lost their connections."""
         self.is_loaded = False
         self.deaths = 0
-        """How many workers have died lately, since the last record that a worker wrote."""
+        """How many workers have died lately, since the run last made progress."""
         self.stop = stop
         self._mark = Record(records.MARK, new_id())
         self._own_mark: Delivered | None = None
@@ -133,7 +133,7 @@ class Reader:
         self._witness = self._own_mark.message
         since_ms = messages.now_ms() - DEATHS_WITHIN_MS
         for record, _ in reversed(read[:-1]):
-            if record.epoch:
+            if record.epoch or record.place:
                 break
             self.deaths += record.kind == records.MARK and record.at_ms > since_ms
         await self._tidy(read)
