@@ -85,18 +85,17 @@ A size is a number of bytes, or a text such as `"64MiB"` or `"50MB"`. `"64M"` me
 A duration is a number of seconds, or a text such as `"10s"`, `"500ms"` or `"5min"`.
 Text files must be in UTF-8 or UTF-16.
 Certificates and keys must be in PEM format. Keys must not have a pass phrase.
-In the TOML file, a relative path starts at the folder of this file.
-In a variable or an option, a relative path starts at the current folder.
+In the TOML file, paths are relative to the folder that contains this file.
+In a variable or an option, paths are relative to the current folder.
 
 `leveret config show` prints each value and where it comes from.
-In the tables, "At the limit" says what happens when the configured limit is reached.
 """
 
 
 def _row(key: str, described: Setting) -> str:
     about = described.about
     if described.at_limit:
-        about += f" **At the limit:** {described.at_limit}"
+        about += f" **When this limit is reached:** {described.at_limit}"
     default = f"`{described.shown_default}`" if described.shown_default else "none"
     if described.default_text:
         default = described.default_text

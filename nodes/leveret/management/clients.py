@@ -46,7 +46,7 @@ async def show_connection(call: Call, name: str) -> Shown:
 
 @route("GET /api/connections/{name}/sessions")
 async def show_sessions(call: Call, name: str) -> object:
-    """List the sessions of an AMQP 1.0 connection that have links, with these links."""
+    """List the links of an AMQP 1.0 connection, grouped by session."""
     sessions: dict[int, dict[str, Any]] = {}
     for link in (await _find(call, name)).links:
         shown = structs.asdict(link)

@@ -34,7 +34,7 @@ async def show_definitions(call: Call, vhost: str | None = None) -> Shown:
 
 @route("POST /api/definitions", "POST /api/definitions/{vhost}", "POST /api/all-configuration")
 async def take_definitions(call: Call, vhost: str | None = None) -> None:
-    """Import definitions. Existing objects stay.
+    """Import definitions. Existing objects are kept.
 
     Send the file as the body, or in a form: `curl -F file=@definitions.json`.
     """
@@ -110,7 +110,7 @@ async def delete_parameter(call: Call, component: str, vhost: str, name: str) ->
 
 @route("PUT /api/global-parameters/{name}")
 async def put_global_parameter(call: Call, name: str) -> Outcome:
-    """Set a global parameter. Programs can use it to store any JSON. Body: `value`."""
+    """Set a global parameter. Its value can be any JSON. Body: `value`."""
     wanted = await call.json()
     if not isinstance(wanted, dict) or "value" not in wanted:
         raise bad_request("[{key_missing,value}]")

@@ -79,7 +79,7 @@ async def put_exchange(
 
 @route("DELETE /api/exchanges/{vhost}/{exchange}")
 async def delete_exchange(call: Call, vhost: str, exchange: str) -> None:
-    """Delete an exchange. `if-unused=true` deletes it only if it has no bindings."""
+    """Delete an exchange. With `if-unused=true`, an exchange that has bindings isn't deleted."""
     await _find_exchange(call, vhost, exchange)
     async with channel(call, vhost) as opened:
         await opened.delete_exchange(exchange, if_unused=call.query.get("if-unused") == "true")

@@ -107,7 +107,7 @@ async def check_local_alarms(call: Call) -> object:
 
 @route(f"{CHECKS}/is-in-service", f"{CHECKS}/ready-to-serve-clients", is_open=True)
 async def check_service(call: Call) -> object:
-    """Check that the node serves clients. Needs no login, so that load balancers can call it."""
+    """Check that the node serves clients. This call is for load balancers, and needs no login."""
     told = await call.ask(health)
     return OK if told.phase == "serving" else _failed(f"the node is {told.phase}")
 

@@ -47,7 +47,7 @@ _Properties = msgspec.defstruct(
 
 @route("POST /api/exchanges/{vhost}/{exchange}/publish")
 async def publish(call: Call, vhost: str, exchange: str) -> Shown:
-    """Publish a message, and say whether any queue took it.
+    """Publish a message, and report whether the message was routed to a queue.
 
     Body: `routing_key`, `properties`, `payload`, and `payload_encoding`, which is `string` or
     `base64`.

@@ -129,7 +129,7 @@ async def show_queue_past(call: Call, vhost: str, queue: str) -> Shown:
 
 @route("GET /api/dead-letters", "GET /api/dead-letters/{vhost}")
 async def show_graves(call: Call, vhost: str | None = None) -> list[Shown]:
-    """List the queues that contain dead letters, the fullest first.
+    """List the queues that contain dead letters, starting with the longest queue.
 
     The field `dead_letters_of` lists the queues that the dead letters come from.
     """
@@ -186,7 +186,10 @@ async def put_queue(
     exclusive: bool = False,
     arguments: dict[str, Any] = EMPTY,
 ) -> Response:
-    """Declare a queue. Without `"durable": true`, it is transient. It cannot be `exclusive`."""
+    """Declare a queue, which is transient unless you set `"durable": true`.
+
+    Exclusive queues are refused.
+    """
     if exclusive:
         raise bad_request(
             "an exclusive queue would be deleted when this request ends: declare it over AMQP"
@@ -203,8 +206,8 @@ async def put_queue(
 async def remove_queue(call: Call, vhost: str, queue: str) -> None:
     """Delete a queue.
 
-    `if-empty=true` deletes it only if it has no messages, and `if-unused=true` only if it has no
-    consumers.
+    With `if-empty=true`, a queue that has messages isn't deleted. With `if-unused=true`, a queue
+    that has consumers isn't deleted.
     """
     seen = await find_queue(call, vhost, queue)
     is_empty, is_unused = (call.query.get(name) == "true" for name in ("if-empty", "if-unused"))

@@ -96,7 +96,8 @@ async def call_task(
 ) -> Shown:
     """Call a task.
 
-    You can also send the arguments as a JSON string, so that a browser can't round large numbers.
+    You can also send the arguments as a string that contains JSON. This keeps browsers from
+    rounding large numbers.
     """
     keeps_results = call.parts.catalog.model.queue(vhost, STREAM) is not None
     request = Request(
@@ -128,7 +129,7 @@ def _read(given: T | str, kind: type[T]) -> T:
 
 @route("POST /api/tasks/{vhost}/{id}/revoke")
 async def revoke_task(call: Call, vhost: str, id: str, *, terminate: bool = False) -> None:  # noqa: A002 - as in the path
-    """Revoke a task; `{"terminate": true}` also stops it if it is running."""
+    """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
     async with channel(call, vhost) as opened:
         # For workers that start later.
         await opened.declare_queue(REVOKED, arguments=REVOKED_ARGUMENTS)

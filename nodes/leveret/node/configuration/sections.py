@@ -69,24 +69,25 @@ class NodeSection:
     )
     host: str = TEXT(
         "",
-        "Name of the machine. Set it if several nodes run on the same machine, so that the"
-        " replicas of a queue are placed on different machines.",
+        "Name of the machine. Set this name if several nodes run on the same machine. The cluster"
+        " can then place the replicas of a queue on different machines.",
         default_text="none; with several `node.processes`, the name of the first process",
     )
     zone: str = TEXT(
         "",
-        "Name of the node's location, such as a room or a data centre, where all machines may fail"
-        " together. If possible, the replicas of a queue are placed in different zones.",
+        "Name of the node's location, such as a room or a data centre. All machines in a zone may"
+        " fail together. If possible, the replicas of a queue are placed in different zones.",
     )
     cluster_name: str = NAME(
         "leveret",
-        "Name of the cluster, as clients see it. Nodes with another cluster name are refused.",
+        "Name of the cluster, as clients see it. The node refuses links with nodes that have a"
+        " different cluster name.",
     )
     cluster: tuple[Member, ...] = MEMBERS(
         (),
-        "List of all members, including this node, for a cluster with fixed members. The list must"
-        " be the same on all nodes. If the list is empty, the node starts alone, unless you set"
-        " `join`.",
+        "For a cluster with fixed members, list all members here, including this node. The list"
+        " must be the same on all nodes. If you set neither `cluster` nor `join`, the node runs"
+        " alone.",
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
@@ -108,7 +109,7 @@ class NodeSection:
         None,
         "JSON file with definitions in RabbitMQ's format: users, virtual hosts, permissions,"
         " exchanges, queues and bindings. At each start, the node imports these definitions, and"
-        " keeps the existing ones. Only one node of a cluster needs the file.",
+        " keeps all objects that already exist. Only one node of a cluster needs the file.",
     )
     anonymous_user: str = TEXT(
         "guest",
@@ -126,8 +127,8 @@ class NodeSection:
     processes: int = PROCESSES(
         1,
         "Number of processes that share the node's ports and work. `auto` starts one process per"
-        " processor, but never fewer than at the last start. Each process is a member of the"
-        " cluster. The limits `node.memory_watermark`, `limits.connections`,"
+        " CPU, but at least as many processes as at the last start. Each process is a member of"
+        " the cluster. The limits `node.memory_watermark`, `limits.connections`,"
         " `limits.unauthenticated` and `limits.in_flight_bytes_total` are divided among the"
         " processes. If you set a smaller number than before, the node doesn't start, and the"
         " error says what to do.",
@@ -135,29 +136,32 @@ class NodeSection:
     )
     memory_watermark: Watermark = WATERMARK(
         Watermark(fraction=0.6),
-        "Resident memory that this node may use: a size, or a fraction such as 0.6 or `60%`. A"
-        " fraction refers to the machine's memory or, in a container, to the memory limit of its"
-        " control group. This setting works only on Linux.",
+        "Resident memory that this node may use. Give a size, or a fraction such as 0.6 or `60%`."
+        " A fraction refers to the machine's memory. In a container, a fraction refers to the"
+        " container's memory limit (cgroup). This setting works only on Linux.",
         at_limit="Publishers on all nodes are blocked. Consumers keep running.",
     )
     park_dead_letters: bool = BOOLEAN(
         False,
         "Like RabbitMQ, Leveret drops a dead letter that no queue accepts. If this setting is"
-        " true, the message goes to the queue `$dead` in its virtual host instead. If `$dead` has"
-        " more than 10,000 messages or 64 MiB of bodies, its oldest messages are dropped. The"
+        " true, the message goes to the queue `$dead` in the same virtual host instead. If `$dead`"
+        " has more than 10,000 messages or 64 MiB of bodies, its oldest messages are dropped. The"
         " value must be the same on all nodes.",
     )
     lost_after_s: float = SECONDS(
         5.0,
-        "How long another node can be unreachable before this node treats it as lost.",
+        "Maximum time that another node may be unreachable. After this time, the other node counts"
+        " as lost.",
         within=(0.1, 86400),
-        at_limit="The lost node's transient queues are deleted. Their consumers are cancelled.",
+        at_limit="The lost node's transient queues are deleted. The consumers of these queues are"
+        " cancelled.",
     )
     stop_timeout_s: float = SECONDS(
         8.0,
-        "How long a node may take to stop after SIGTERM or Ctrl-C.",
+        "Time limit for shutting down after SIGTERM or Ctrl-C.",
         within=(0.1, 600),
-        at_limit="The process ends immediately with code 70. Confirmed messages are on disk.",
+        at_limit="The process ends immediately with code 70. Confirmed messages are safe, because"
+        " they are already on disk.",
     )
 
 
@@ -187,9 +191,8 @@ class AmqpSection:
     tls_login_from: str = TEXT(
         "distinguished_name",
         "Which part of a client's certificate contains the user's name. This setting applies to"
-        " clients that log in with the mechanism EXTERNAL. This mechanism is available if"
-        " `tls_verify` is `optional` or `required`. RabbitMQ calls this setting"
-        " `ssl_cert_login_from`.",
+        " clients that log in with the mechanism EXTERNAL. EXTERNAL is available if `tls_verify`"
+        " is `optional` or `required`. RabbitMQ calls this setting `ssl_cert_login_from`.",
         choices=("distinguished_name", "common_name", "subject_alternative_name"),
     )
     tls_login_san_type: str = TEXT(
@@ -199,15 +202,15 @@ class AmqpSection:
     )
     tls_login_san_index: int = INTEGER(
         0,
-        "Which name to use if the certificate has several of the type `tls_login_san_type`; 0 is"
-        " the first. If the certificate has no such name, the login is refused.",
+        "A certificate can have several names of the type `tls_login_san_type`. This index selects"
+        " one name; 0 is the first. If the certificate has no such name, the login is refused.",
         within=(0, 1000),
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses that the node announces to clients for connections without TLS. Set them if the"
-        " node is in a container, is behind a load balancer, or listens on all addresses of its"
-        " machine.",
+        "Addresses that the node announces to clients for connections without TLS. Set these"
+        " addresses if the node runs in a container, runs behind a load balancer, or listens on"
+        " all addresses of its machine.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -218,7 +221,7 @@ class AmqpSection:
     )
     heartbeat_s: int = WHOLE_SECONDS(
         60,
-        "Time between heartbeats, which the node proposes to clients. 0 means no heartbeats. If a"
+        "The heartbeat interval that the node proposes to clients. 0 means no heartbeats. If a"
         " client is silent for twice this time, the node closes the connection, and the client's"
         " unacknowledged messages return to their queues.",
         within=(0, 65535),
@@ -233,11 +236,12 @@ class AmqpSection:
         2047,
         "Number of channels that a connection can have open at the same time.",
         within=(1, 65535),
-        at_limit="If the client opens one more, its connection is closed with 530 NOT_ALLOWED.",
+        at_limit="If the client opens another channel, the connection is closed with 530"
+        " NOT_ALLOWED.",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
-        "How long a client may take from connecting to the end of its login.",
+        "Time limit for a client's login, measured from the moment when the client connects.",
         within=(0.1, 600),
         at_limit="The connection is closed.",
     )
@@ -262,8 +266,8 @@ class AmqpSection:
     server_product: str = TEXT(
         "RabbitMQ",
         "Value of `product` in the server properties. Some libraries check this value. For"
-        " example, Celery uses it to choose the kind of prefetch. The property `broker` always"
-        " contains `Leveret`.",
+        " example, Celery uses the value to choose the kind of prefetch. The property `broker`"
+        " always contains `Leveret`.",
     )
     server_version: str = TEXT(
         "3.13.7",
@@ -313,22 +317,23 @@ class StompSection:
 
 @dataclass(frozen=True, kw_only=True)
 class StreamSection:
-    """The ports for the stream protocol. If you set no address, the node opens no port for it."""
+    """The ports for the stream protocol. If you set no address, this protocol is off."""
 
     listen: tuple[Address, ...] = ADDRESSES(
         (),
         "Addresses for the stream protocol without TLS, usually port 5552. With several processes,"
-        " the ports count up: 5552, 5553, and so on.",
+        " each process uses the next higher port: 5552, 5553, and so on.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
         "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set"
-        " in `[amqp]`. With several processes, the ports count down: 5551, 5550, and so on.",
+        " in `[amqp]`. With several processes, each process uses the next lower port: 5551, 5550,"
+        " and so on.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Address that the node announces to stream clients. Set it if the node is in a container"
-        " or behind a load balancer. Each node needs its own address.",
+        "Address that the node announces to stream clients. Set this address if the node runs in a"
+        " container or behind a load balancer. Each node needs its own address.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -364,9 +369,9 @@ class ProcessorsSection:
         (),
         "Hosts that processors can send web requests to. Each entry is a host name, a pattern such"
         " as `*.example.com`, an address or a network. If an entry has no port, ports 80 and 443"
-        " are allowed. Names work only for hosts with public addresses. To allow a private"
-        " address, list the address itself. If a host isn't listed, the processor waits until you"
-        " add the host. The value must be the same on all nodes.",
+        " are allowed. A host name allows requests only to public IP addresses. To allow a private"
+        " IP address, list the address itself. If a host isn't listed, the processor waits until"
+        " you add the host. The value must be the same on all nodes.",
     )
 
 
@@ -377,8 +382,8 @@ class ManagementSection:
     listen: tuple[Address, ...] = ADDRESSES(
         (Address("127.0.0.1", MANAGEMENT_PORT),),
         "Addresses for HTTP. HTTP sends passwords unencrypted, so use `tls_listen` if you need"
-        " access from other machines. Without `listen` and `tls_listen`, there is no management"
-        " page.",
+        " access from other machines. If both `listen` and `tls_listen` are empty, the management"
+        " page is off.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (), "Addresses for HTTPS, usually port 15671. The certificate and key are set in `[amqp]`."
@@ -397,8 +402,8 @@ class PeersSection:
     listen: Address = ADDRESS(
         Address("127.0.0.1", PEER_PORT),
         "Address for connections from the other nodes of the cluster. A node that starts a new"
-        " cluster opens this port only if you set the address. Without the port, no other node can"
-        " join. Connections from other machines require TLS, with the files in `tls_ca`,"
+        " cluster opens this port only if you set the address. While this port is closed, no other"
+        " node can join. Connections from other machines require TLS, with the files in `tls_ca`,"
         " `tls_certificate` and `tls_key`. If nodes join with a token, these files are created"
         " automatically.",
         default_text="this node's address in `node.cluster`, or `127.0.0.1:25672` if"
@@ -406,7 +411,8 @@ class PeersSection:
     )
     tls_ca: Path | None = FILE(
         None,
-        "PEM file with the cluster's certificate authority. Use this authority for nothing else.",
+        "PEM file with the cluster's certificate authority. Don't sign any other certificates with"
+        " this authority.",
     )
     tls_certificate: Path | None = FILE(None, "PEM file with this node's certificate.")
     tls_key: Path | None = FILE(None, "PEM file with this node's key.")
@@ -424,7 +430,8 @@ class StorageSection:
     )
     cache_bytes: int = SIZE(
         64 * MIB,
-        "Memory for the bodies of new messages, so that they don't have to be read from disk.",
+        "Size of the cache for the bodies of recent messages. The node delivers cached bodies"
+        " without reading from disk.",
         within=(MIB, 64 * GIB),
         at_limit="Older bodies are read from disk when they are delivered.",
     )
@@ -438,16 +445,16 @@ class StorageSection:
         64 * MIB,
         "Disk space that the node reserves, so that it can still store acknowledgements when the"
         " disk is full. Without acknowledgements, the node couldn't delete any messages. The"
-        " reserve also holds the messages that are just arriving when the disk fills up. 0 means"
-        " no reserve.",
+        " reserve also stores messages that are already on their way when the disk fills up. 0"
+        " means no reserve.",
         within=(0, GIB),
         at_limit="The node stores nothing until the disk has space again.",
     )
     durability: str = TEXT(
         "synced",
         "With `synced`, confirms and deliveries wait until a message is on disk. With `written`,"
-        " they don't wait for the disk. A policy or the argument `x-durability` of"
-        " a queue overrides this value.",
+        " confirms and deliveries don't wait for the disk. To override this value for a queue, use"
+        " a policy or the argument `x-durability`.",
         choices=("synced", "written"),
     )
     sync_method: str = TEXT(
@@ -478,7 +485,8 @@ class ConsensusSection:
     )
     replace_after_s: float = SECONDS(
         600.0,
-        "How long a node can be unavailable before its replicas are rebuilt on other nodes.",
+        "When a node has been unavailable for this time, the cluster rebuilds the node's replicas"
+        " on other nodes.",
         within=(1, 1e9),
     )
     move_bytes_per_s: int = SIZE(
@@ -497,13 +505,13 @@ class ConsensusSection:
     )
     election_timeout_min_s: float = SECONDS(
         0.5,
-        "How long a node waits without a leader before it starts an election. The actual time is"
-        " random, between this value and `election_timeout_max_s`.",
+        "The shortest time that a node waits for a missing leader before starting an election. The"
+        " actual time is random, between this value and `election_timeout_max_s`.",
         within=(0.05, 60),
     )
     election_timeout_max_s: float = SECONDS(
         1.0,
-        "The longest time that a node waits without a leader before it starts an election.",
+        "The longest time that a node waits for a missing leader before starting an election.",
         within=(0.05, 120),
     )
     quorum_timeout_s: float = SECONDS(
@@ -516,13 +524,13 @@ class ConsensusSection:
         20_000,
         "How many entries a group's log can contain after its last snapshot.",
         within=(100, None),
-        at_limit="The node saves a new snapshot and removes the log entries before it.",
+        at_limit="The node saves a new snapshot and removes the older log entries.",
     )
     snapshot_bytes: int = SIZE(
         128 * MIB,
         "How large a group's log can become after its last snapshot.",
         within=(MIB, None),
-        at_limit="The node saves a new snapshot and removes the log entries before it.",
+        at_limit="The node saves a new snapshot and removes the older log entries.",
     )
 
 
@@ -539,7 +547,8 @@ class LimitsSection:
     )
     unauthenticated: int = INTEGER(
         1_000,
-        "Number of connections that haven't logged in yet, on all client ports together.",
+        "Maximum number of connections that haven't logged in yet. The limit covers all client"
+        " ports together.",
         within=(1, 1_000_000),
         at_limit=(
             "When another client connects, the node closes the oldest connection that hasn't"
@@ -554,25 +563,26 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Limits the total size of the messages that a connection has published but the cluster"
-        " hasn't stored yet. The same limit applies separately to open transactions; a channel"
-        " that exceeds it in a transaction is closed.",
+        "Maximum total size of a connection's messages in flight. A message is in flight from its"
+        " arrival until the cluster has stored it. Open transactions have a separate limit of the"
+        " same size. If a transaction exceeds that limit, its channel is closed.",
         within=(64 * KIB, GIB),
         at_limit="The node stops reading from the connection until the cluster has stored some of"
-        " its messages. Nothing is lost.",
+        " these messages. Nothing is lost.",
     )
     consumer_timeout_s: float = SECONDS(
         0.0,
-        "How long a consumer can hold a message without acknowledging it; 0 means forever. A policy"
-        " or the argument `x-consumer-timeout` of a consumer or queue overrides this value.",
+        "How long a consumer can hold a message without acknowledging it; 0 means forever. To"
+        " override this value, use a policy, or set the argument `x-consumer-timeout` on a"
+        " consumer or queue.",
         within=(0, 1e6),
         at_limit="The message returns to its queue, and the consumer is cancelled.",
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
-        "Limits the total size of the messages that this node has received but the cluster hasn't"
-        " stored yet. The same limit applies separately to partly received messages: if they"
-        " exceed it, the node receives only one message at a time.",
+        "Maximum total size of all messages in flight on this node. A message is in flight from"
+        " its arrival until the cluster has stored it. Partly received messages have a separate"
+        " limit of the same size. Above that limit, the node receives only one message at a time.",
         within=(MIB, 64 * GIB),
         at_limit=(
             "The node stops reading from publishers until the total has fallen to three quarters"
@@ -587,15 +597,17 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Memory for recording what happens to tasks, dead letters and traced messages. It also"
-        " holds copies of another node's events. 0 turns the recording off.",
+        "Memory for recording what happens to tasks, dead letters and traced messages. This memory"
+        " also holds back-up copies of the events that another node has recorded. 0 turns the"
+        " recording off.",
         within=(0, 4 * GIB),
         at_limit="The oldest events are dropped.",
     )
     otlp_url: str = URL(
         "",
-        "OpenTelemetry collector that gets the node's spans by OTLP over HTTP, for example"
-        " `http://127.0.0.1:4318`. Only messages with a sampled `traceparent` get spans.",
+        "URL of an OpenTelemetry collector, for example `http://127.0.0.1:4318`. The node sends"
+        " its spans to this URL with OTLP over HTTP. The node creates spans only for messages"
+        " whose `traceparent` header has the flag `sampled`.",
     )
 
 

@@ -62,7 +62,7 @@ async def explain_route(
     headers: dict[str, Any] | None = None,
     queue: str = "",
 ) -> Route:
-    """Show where a message would go, and why, without publishing it.
+    """Show which queues a message would reach, and why. Nothing is published.
 
     The command also shows the bindings that almost match. If you expect the message in a certain
     queue, name it with --queue. The default exchange is called "" or amq.default.

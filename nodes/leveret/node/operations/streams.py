@@ -138,7 +138,7 @@ async def list_stream_publishers(parts: NodeParts, vhost: Where = None) -> Liste
     columns=("connection_pid", "subscription_id", "stream", "offset", "offset_lag", "active"),
 )
 async def list_stream_consumers(parts: NodeParts, vhost: Where = None) -> Listed[StreamConsumer]:
-    """List the consumers that use the stream protocol, and how far behind they are."""
+    """List the consumers that use the stream protocol, with each consumer's lag."""
     told, silent = await ask_each(parts, list_stream_clients_here, within_s=TELL_WITHIN_S)
     rows = [one for node in sorted(told) for one in told[node].consumers]
     return Listed(rows=[one for one in rows if vhost in {None, one.vhost}], silent=silent)
@@ -188,7 +188,7 @@ class Tracked(msgspec.Struct, frozen=True, kw_only=True):
 
 @operation(right=AsClients("read"), columns=("type", "reference", "value"))
 async def list_stream_tracking(parts: NodeParts, queue: str, vhost: VirtualHost) -> Listed[Tracked]:
-    """List the stored offsets of the stream QUEUE, and the last id of each named publisher."""
+    """List the stored offsets of the stream QUEUE, and each named publisher's last ID."""
     rows = await ask_leader(parts, await find_queue(parts, vhost, queue), list_stream_tracking_here)
     return Listed(rows=rows, silent=[])
 

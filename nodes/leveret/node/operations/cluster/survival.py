@@ -15,7 +15,7 @@ from .naming import find_group
 async def cluster_survive(
     parts: NodeParts, *, is_agreed: bool, groups: tuple[int, ...] = ()
 ) -> Survivor:
-    """Run this node alone after the majority is lost for good.
+    """Run this node alone after the cluster has permanently lost its majority.
 
     Use this only if half of the nodes or more are lost for good. If more than half still
     work, remove the lost nodes instead. In a cluster of two nodes, no confirmed message is lost.

@@ -88,9 +88,9 @@ async def read_here(parts: NodeParts, uid: int, first: int, *, is_whole: bool) -
 async def read_history(
     parts: NodeParts, vhost: str, workflow: str, run: str, first: int = 1
 ) -> list[Stored]:
-    """Return the stored messages of a run from the sequence number `first` on, a page at a time.
+    """Return one page of a run's stored messages, starting at the sequence number `first`.
 
-    A run that has expired has none.
+    A run that has expired has no messages.
     """
     queue = (await fresh_with(parts, vhost=vhost)).queue(vhost, records.queue_of(workflow, run))
     if queue is None or not queue.shard:

@@ -78,7 +78,7 @@ class RunSeen(RunListed, kw_only=True):
     columns=("workflow", "workers", "running", "paused", "failure", "success"),
 )
 async def list_workflows(parts: NodeParts, vhost: VirtualHost) -> list[WorkflowSeen]:
-    """List the workflows, each with its workers and the number of its runs in each state."""
+    """List the workflows with their workers, and count each workflow's runs by state."""
     model = await fresh_with(parts, vhost=vhost)
     totals = Counter(dict.fromkeys((name for name, _, _ in listed_counts(model, vhost)), 0))
     totals.update(records.split(queue.name)[0] for queue in await _histories(model, vhost, ""))
@@ -113,7 +113,7 @@ async def list_runs(
     text: Annotated[str, Option("Only runs whose ID contains this text.")] = "",
     count: Annotated[int, Option("How many runs to list; 0 lists all.")] = REASONS_MAX,
 ) -> list[RunListed]:
-    """List the runs of WORKFLOW or of all workflows, the latest first.
+    """List the runs of WORKFLOW, or of all workflows, starting with the latest run.
 
     A run that is paused or has failed comes with the reason. Open runs are running or paused.
 
@@ -150,7 +150,7 @@ async def list_runs(
 async def show_run(
     parts: NodeParts, vhost: VirtualHost, workflow: str, run: str, count: int = EVENTS_MAX
 ) -> RunSeen:
-    """Show what has happened in RUN of WORKFLOW, what it waits for, and its error with the stack.
+    """Show a run's history, what the run is waiting for, and any error with its stack trace.
 
     Examples:
       leveret ctl show_run shop.order order-7

@@ -67,7 +67,7 @@ async def signal_run(
     name: str,
     payload: Json = None,
 ) -> Sent:
-    """Send the signal NAME to RUN of WORKFLOW. PAYLOAD is JSON; the default is true.
+    """Send the signal NAME to a run. PAYLOAD is JSON; the default is true.
 
     Examples:
       leveret ctl signal_run shop.order order-7 approved
@@ -87,7 +87,7 @@ async def update_run(
     name: str,
     payload: Json = None,
 ) -> Answer:
-    """Send the signal NAME to RUN of WORKFLOW, and show its answer. PAYLOAD is JSON.
+    """Send the signal NAME to a run, and show the run's answer. PAYLOAD is JSON.
 
     Examples:
       leveret ctl update_run shop.cart cart-7 add '"hay"'
@@ -105,7 +105,7 @@ async def query_run(
     name: str,
     args: Json = None,
 ) -> Answer:
-    """Show what the query NAME returns in RUN of WORKFLOW. ARGS is a JSON list.
+    """Send the query NAME to a run, and show the result. ARGS is a JSON list.
 
     Examples:
       leveret ctl query_run shop.cart cart-7 contents
@@ -125,7 +125,7 @@ async def cancel_run(
     *,
     force: Annotated[bool, Option("Don't wait for the calls that are under way.")] = False,
 ) -> Sent:
-    """Raise Cancelled in RUN of WORKFLOW, so that it can undo what it has done."""
+    """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
     queue = await _open_run(parts, vhost, workflow, run)
     await _publish(parts, queue, Record(records.CANCEL, name=records.FORCED if force else ""))
     return Sent(workflow, run)
@@ -139,7 +139,7 @@ async def retry_run(
     run: str,
     step: Annotated[str | None, Word()] = None,
 ) -> Retried:
-    """Continue RUN of WORKFLOW, which has failed or is paused, from STEP.
+    """Retry a failed or paused run, starting at STEP.
 
     The default is the last step that failed. The run does this step and all later ones again,
     with new idempotency keys.
@@ -164,7 +164,7 @@ async def retry_run(
 
 @operation(right=WRITERS, http=f"{PLACE}/resume", said="a worker will try run {run} again")
 async def resume_run(parts: NodeParts, vhost: VirtualHost, workflow: str, run: str) -> Sent:
-    """Make a worker try RUN of WORKFLOW, which is paused, again now."""
+    """Make a worker try to continue a paused run immediately."""
     queue = await _open_run(parts, vhost, workflow, run)
     await _publish(parts, queue, Record(records.RESUME))
     return Sent(workflow, run)
