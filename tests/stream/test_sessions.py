@@ -119,7 +119,7 @@ async def test_a_queue_of_another_type_is_no_stream(
 async def test_a_frame_is_delivered_as_one_chunk_and_offsets_count_messages(
     autojump_clock: MockClock, client: StreamClient
 ):
-    entries = [entry(b"a"), batch([b"b", b"c"], 1), batch([b"d", b"e", b"f"], 4)]
+    entries = [entry(bytes(5_000)), batch([b"b", b"c"], 1), batch([b"d", b"e", b"f"], 4)]
     await client.publish(0, [5, 5, 1], entries)
     await send(client, b"g")
     await client.subscribe(0, "s")

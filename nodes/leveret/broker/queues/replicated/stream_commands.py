@@ -43,6 +43,8 @@ STEP_DOWN: Final = 20
 LEAVE: Final = 21
 OPERATIONS: Final = frozenset(range(APPEND, LEAVE + 1))
 
+LARGE_BYTES: Final = 4_096
+
 _LENGTH: Final = Struct("<I")
 _ID: Final = Struct(">Q")
 _pack: Final = msgpack.Packer().pack
@@ -68,10 +70,13 @@ def append(
     values: Sequence[str | None] = (),
 ) -> bytes:
     """Return the command that appends a chunk, without the entries that the stream already has."""
-    data = b"".join(entries)
-    crc = zlib.crc32(data)
-    head = _pack((APPEND, uid, len(entries), messages, len(data), crc, reference, ids))
-    return b"".join((_LENGTH.pack(len(head)), head, data, _pack(values) if values else b""))
+    # A checksum of each large entry is quicker than one more copy of them all.
+    parts = entries if len(entries[0]) > LARGE_BYTES else [b"".join(entries)]
+    crc, size = 0, sum(map(len, parts))
+    for part in parts:
+        crc = zlib.crc32(part, crc)
+    head = _pack((APPEND, uid, len(entries), messages, size, crc, reference, ids))
+    return b"".join((_LENGTH.pack(len(head)), head, *parts, _pack(values) if values else b""))
 
 
 def command(operation: int, uid: int, *arguments: object) -> bytes:
