@@ -204,8 +204,8 @@ def rabbitmq(folder: Path, count: int, programs: Path) -> Iterator[Broker]:
         return False
 
     try:
+        cluster.launch()
         for node, port in zip(cluster.nodes, ports, strict=True):
-            node.launch()
             wait_until(lambda port=port: serves(port), node.log_text, within_s=180)
         yield Broker(ports, [pid for node in cluster.nodes for pid in _family(node.pid)], USER)
     finally:
