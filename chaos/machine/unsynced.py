@@ -59,7 +59,8 @@ class Changes:
         self.names: list[Named] = []
         self._lost = root.with_name(root.name + ".lost")
         self._lost.mkdir(exist_ok=True)
-        self._count = 0
+        # An earlier mount of this disk may have left files there.
+        self._count = max((int(path.name) for path in self._lost.iterdir()), default=0)
 
     def before(self, inode: int, offset: int, data: bytes | None, size: int) -> None:
         """Remember what a write of `size` octets will change."""

@@ -167,3 +167,12 @@ def test_a_truncation_that_was_not_synced_is_taken_back(root: Path) -> None:
         (root / "log").unlink()
 
     assert {40, 100} == sizes
+
+
+def test_a_file_can_be_removed_after_a_power_cut_that_left_a_removed_file(root: Path) -> None:
+    for name in ("first", "second"):
+        disk = Disk(root)
+        disk.create(name)
+        disk.unlink(name)
+
+    assert [] == list(root.iterdir())
