@@ -127,7 +127,7 @@ def test_nobody_answers_where_no_worker_is(farm):
             ["control", "-A", "farm", "terminate", "KILL"],
             "the ID of the task is missing: write `terminate SIGNAL TASK_ID`",
         ),
-        (["multi", "start"], "give the names of the workers"),
+        (["multi", "start"], "give either a list of worker names"),
         (["result", "-A", "farm", "nothing"], "nothing is known about task nothing"),
         (["worker", "-A", "farm", "--autoscale", "ten"], "autoscale cannot be ten,1: give"),
         (["control", "-A", "farm", "revoke_by_stamped_headers", "hare"], "NAME=VALUE"),

@@ -130,7 +130,7 @@ async def test_what_takes_from_an_exchange_has_a_queue_that_goes_with_it(autojum
         ('{"type": "split", "dest-queue": "q"}', "needs exactly one source"),
         (
             '{"type": "split", "src-queue": "q", "dest-queue": "q"}',
-            "the queue that it takes messages from",
+            "which is its own source queue",
         ),
         ('{"type": "split", "src_queue": "q"}', "the possible fields are dest-exchange"),
         ('{"type": "web-hook", "src-queue": "q", "url": "ftp://a/"}', "is not a URL such as"),

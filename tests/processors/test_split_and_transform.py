@@ -96,7 +96,9 @@ async def test_what_cannot_be_processed_goes_aside_as_it_came_and_holds_up_nobod
 
     assert b"1" == good.body
     assert {b"no json", b"\xff\xfe\xff"} == {one.body for one in failed}
-    assert {("t", 1, "the result of 'body.id' is null for this message")} == {
+    assert {
+        ("t", 1, "the expression 'body.id' returned null, so there is no body for the new message")
+    } == {
         (
             one.properties.headers["x-processor"],
             one.properties.headers["kept"],
@@ -127,4 +129,4 @@ async def test_a_message_of_too_many_parts_goes_aside_whole(autojump_clock) -> N
 
     first, second = sorted(one.properties.headers["x-processor-error"] for one in failed)
     assert "the message would be split into 100001 parts, but the limit is 100000" == first
-    assert "the parts of the message would have 9" in second
+    assert "splitting the message would produce 9" in second

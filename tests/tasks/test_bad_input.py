@@ -22,10 +22,10 @@ from leveret.tasks.worker import Worker
         (
             "countdown",
             "soon",
-            "countdown must be a number of seconds from now, or a time such as 2030-01-01",
+            "countdown must be either a delay in seconds or a time such as 2030-01-01",
         ),
-        ("eta", [], "eta must be a number of seconds from now, or a time"),
-        ("expires", object(), "expires must be a number of seconds from now, or a time"),
+        ("eta", [], "eta must be either a delay in seconds or a time"),
+        ("expires", object(), "expires must be either a delay in seconds or a time"),
         ("priority", "high", "priority must be a number from 0 to 255, not 'high'"),
         ("priority", 256, "priority must be a number from 0 to 255, not 256"),
         ("queue", 5, "queue must be a string of at most 255 octets, not 5"),

@@ -43,7 +43,7 @@ async def test_steps_begin_and_end_with_a_worker_in_their_order(app, leveret_wor
         assert [("open", "w1@field"), "report"] == told
 
     assert ["reported", "close"] == told[2:]
-    assert "could not stop the step Report" in caplog.text
+    assert "could not stop the bootstep Report" in caplog.text
 
 
 async def test_a_worker_takes_messages_that_are_no_tasks(app, leveret_worker, autojump_clock):

@@ -130,7 +130,7 @@ def test_who_waits_hears_that_no_results_come_and_may_ask_again(app):
             until(lambda: app.replies._waiting)
             app.link._connection.close()  # as if the broker refused the login from now on
 
-            with pytest.raises(OperationalError, match="cannot receive any more results"):
+            with pytest.raises(OperationalError, match="can no longer receive task results"):
                 waiting.result(timeout=PATIENT_S)
             end(b.url, result.id, "hare")
             assert "hare" == result.get(timeout=PATIENT_S)
@@ -164,7 +164,7 @@ def test_a_result_that_was_dropped_is_told_again_or_its_reader_hears_why(app, mo
 
             result.forget()
             monkeypatch.setattr(app, "reply_to", lambda: "celery.replies.of-this-process")
-            with pytest.raises(BackendGetMetaError, match="This broker does not store results"):
+            with pytest.raises(BackendGetMetaError, match="this broker does not store results"):
                 result.get()
 
 

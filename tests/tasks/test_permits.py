@@ -244,8 +244,8 @@ async def test_a_rate_outlives_its_workers(leveret_broker, autojump_clock):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"at_most": "many"}, "at_most, the number of tasks"),
-        ({"at_most": 0}, "at_most, the number of tasks"),
+        ({"at_most": "many"}, "the concurrency limit 'at_most' must be"),
+        ({"at_most": 0}, "the concurrency limit 'at_most' must be"),
         ({"cluster_rate_limit": "often"}, "a rate limit must be written as"),
         ({"at_most": 1, "limit_by": "fox"}, r"names of arguments \(hare, seconds\)"),
     ],

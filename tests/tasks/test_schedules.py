@@ -277,7 +277,7 @@ async def test_an_entry_that_is_wrong_stops_no_other(leveret_broker, autojump_cl
     async with worker(app, leveret_broker.url, beat=True):
         await trio.sleep(35)
 
-        with pytest.raises(ImproperlyConfigured, match="never due"):
+        with pytest.raises(ImproperlyConfigured, match="will never be due"):
             app.timetable.set("x", crontab(0, 0, day_of_month=31, month_of_year=2), feed.s())
         with pytest.raises(ValueError, match="priority"):
             app.timetable.set("x", 10.0, feed.s().set(priority=300))

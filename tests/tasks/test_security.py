@@ -174,7 +174,7 @@ def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
         content.decode("application/data", b'"hare"', accept)
     (farm / "store" / "bob.pem").unlink()
     signed_app(farm, "ann")
-    with pytest.raises(InvalidTaskError, match="the certificate of the signer 'bob"):
+    with pytest.raises(InvalidTaskError, match="the message was signed by 'bob"):
         content.decode("application/data", body, accept)
 
 

@@ -163,15 +163,15 @@ async def test_the_dialler_refuses_another_node_than_it_dialled() -> None:
     assert (
         False,
         (
-            "node 2 answers at the address of node 1; correct the addresses in "
-            "node.cluster, or in peers.listen of the two nodes"
+            "node 2 answers at the address of node 1; check the settings "
+            "node.cluster and peers.listen on both nodes"
         ),
     ) == dialled
     assert (
         True,
         (
-            "node 2 answers at the address of node 1; correct the addresses in "
-            "node.cluster, or in peers.listen of the two nodes"
+            "node 2 answers at the address of node 1; check the settings "
+            "node.cluster and peers.listen on both nodes"
         ),
     ) == accepted
 
@@ -258,7 +258,7 @@ def hello_payload(**changes: object) -> dict[str, object]:
             (
                 "the two nodes cannot communicate, because one supports protocol versions 2 "
                 "to 3, and the other supports versions 1 to 1; "
-                "install versions that are closer together"
+                "upgrade Leveret on the older node"
             ),
         ),
         (
@@ -266,7 +266,7 @@ def hello_payload(**changes: object) -> dict[str, object]:
             (
                 "the two nodes cannot communicate, because one supports protocol versions 0 "
                 "to 0, and the other supports versions 1 to 1; "
-                "install versions that are closer together"
+                "upgrade Leveret on the older node"
             ),
         ),
         (hello_payload(version="1"), "field version .* is malformed"),

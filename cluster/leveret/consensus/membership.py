@@ -72,13 +72,11 @@ def decode_configuration(data: bytes | memoryview) -> Configuration:
     for part in parts:
         for node, incarnation in part.items():
             if not (type(node) is int and 0 < node < 65536 and type(incarnation) is int):
-                raise BadEntry(
-                    "the member list of a Raft group contains something that is not a node"
-                )
+                raise BadEntry("the member list of a Raft group contains an invalid node id")
     if not parts[0] or parts[0].keys() & parts[1].keys():
         raise BadEntry(
-            "the member list of a Raft group has no voters, or lists a node both as a voter "
-            "and as a learner"
+            "the member list of a Raft group is invalid: either it has no voters, or one node is "
+            "both a voter and a learner"
         )
     return Configuration(*parts)
 

@@ -340,25 +340,29 @@ def to_wire(group: int, message: Message) -> tuple[object, ...]:
 def _all_numbers(values: tuple[object, ...]) -> tuple[int, ...]:
     for value in values:
         if type(value) is not int or not 0 <= value <= INDEX_MAX:
-            raise BadMessage("a number in the message is missing or out of range")
+            raise BadMessage("a number in a Raft message is missing or out of range")
     return cast("tuple[int, ...]", values)
 
 
 def _entries(value: object) -> tuple[tuple[int, bytes], ...]:
     if type(value) is not tuple:
-        raise BadMessage("the log entries in the message are not a list")
+        raise BadMessage("a Raft message is invalid: its log entries are not a list")
     newest = 0
     for entry in value:
         if type(entry) is not tuple or len(entry) != 2:
-            raise BadMessage("a log entry in the message does not consist of a term and a command")
+            raise BadMessage(
+                "a log entry in a Raft message does not consist of a term and a command"
+            )
         term, command = entry
         if type(term) is not int or not 0 <= term <= INDEX_MAX:
-            raise BadMessage("the term of a log entry in the message is not a valid number")
+            raise BadMessage("the term of a log entry in a Raft message is not a valid number")
         if term < newest:
-            raise BadMessage("a log entry in the message has a lower term than the entry before it")
+            raise BadMessage(
+                "a log entry in a Raft message has a lower term than the entry before it"
+            )
         newest = term
         if type(command) is not bytes or not is_entry(command):
-            raise BadMessage("a log entry in the message does not have Leveret's format")
+            raise BadMessage("a log entry in a Raft message does not have Leveret's format")
     return value
 
 
@@ -368,11 +372,13 @@ def _append(fields: tuple[object, ...]) -> Append:
     )
     entries = _entries(fields[6])
     if previous_index < 1 or previous_term > term:
-        raise BadMessage("the message refers to a previous log entry that cannot exist")
+        raise BadMessage(
+            "a Raft message is invalid: it gives an impossible index or term for the previous log "
+            "entry"
+        )
     if entries and (entries[0][0] < previous_term or entries[-1][0] > term):
         raise BadMessage(
-            "the Raft terms of the log entries in a message do not match the term of the message "
-            "itself"
+            "a Raft message is invalid: it contains a log entry whose term is too low or too high"
         )
     return Append(term, sequence, previous_index, previous_term, commit_index, safe_index, entries)
 
@@ -401,12 +407,12 @@ def _check(message: Message) -> None:
         case StatePart(size=size, offset=offset, part=part):
             if offset + len(part) > size or (not part and size):
                 raise BadMessage(
-                    "received a chunk of a snapshot that is either empty or longer than the whole "
-                    "snapshot"
+                    "received an invalid snapshot chunk: the chunk is either empty or longer than "
+                    "the whole snapshot"
                 )
         case EntriesPart(entries):
             if not all(is_entry(command) for _, _, command in entries):
-                raise BadMessage("a log entry in the message does not have Leveret's format")
+                raise BadMessage("a log entry in a Raft message does not have Leveret's format")
         case Leads(configuration=configuration):
             decode_configuration(configuration)
 
@@ -422,13 +428,13 @@ def parse(payload: object) -> tuple[int, Message]:
     group, number = _all_numbers(payload[:2])
     kind = _TYPES.get(number)
     if kind is None:
-        raise BadMessage(f"the message has the unknown type {number}")
+        raise BadMessage(f"a Raft message has the unknown type {number}")
     fields = payload[2:]
     if kind in _PARSERS:
         size, parser = _PARSERS[kind]
         if len(fields) != size:
             raise BadMessage(
-                f"a message of type {number} has the wrong number of fields: {len(fields)}"
+                f"a Raft message of type {number} has the wrong number of fields: {len(fields)}"
             )
         return group, parser(fields)
     fields += _SUBMIT_DEFAULTS.get(number, ())

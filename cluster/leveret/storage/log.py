@@ -177,7 +177,7 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                f"cannot change the saved term and vote from {(self.term, self.voted_for)} to "
+                f"cannot change the saved pair (term, vote) from {(self.term, self.voted_for)} to "
                 f"{(term, voted_for)}"
             )
         self.term, self.voted_for = term, voted_for

@@ -148,8 +148,8 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
             raise CorruptJournal(
                 reader.name,
                 0,
-                "this journal file contains no valid record, but only the newest journal file "
-                "may be empty",
+                "this journal file contains no valid record; only the newest journal file is "
+                "allowed to be empty",
             )
         disk.remove(reader.name)
     return None
@@ -193,7 +193,8 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            f"data that was already safe on the disk (up to offset {size}) is damaged",
+            f"the file is damaged before offset {size}, in data that had already been synced to "
+            "disk",
         )
 
 
@@ -214,7 +215,7 @@ async def _cut_tail(disk: Disk, reader: SegmentReader) -> None:
         file.close()
     if reader.data[reader.end :].strip(b"\0"):
         log.warning(
-            "removed an incomplete record from the end of the journal, because the node was "
-            "stopped while writing it; no confirmed message is lost",
+            "the node had been stopped in the middle of a write, so an incomplete record was "
+            "removed from the end of the journal; no confirmed message is lost",
             extra={"file": reader.name, "offset": reader.end, "cut_bytes": size - reader.end},
         )

@@ -211,7 +211,7 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        f"data that was already safe on the disk (up to offset {durable}) is "
-                        "damaged",
+                        f"the file is damaged before offset {durable}, in data that had already "
+                        "been synced to disk",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

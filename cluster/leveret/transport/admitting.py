@@ -164,9 +164,8 @@ class Admitter:
         if not self._tls.authority_key.exists():
             raise Refused(
                 f"node {self._party.identity.node} cannot sign certificates for new nodes, "
-                f"because the file {self._tls.authority_key.name} is missing from the folder that "
-                "contains its ca.pem; copy the file into this folder, or join through a node that "
-                "has the file"
+                f"because the file {self._tls.authority_key.name} is missing on that node; copy "
+                "the file into the same folder as ca.pem, or join through a node that has the file"
             )
         try:
             load_public_key(request.public_key)

@@ -224,6 +224,6 @@ class Decoder:
             messages.append(decode_body(stream))
         elif self._streams_bytes + _STREAM_BYTES * len(self._streams) > self._unfinished_max_bytes:
             raise EnvelopeError(
-                f"{len(self._streams)} incomplete messages need more than "
-                f"{self._unfinished_max_bytes} bytes of memory"
+                f"another node has sent {len(self._streams)} incomplete messages, which together "
+                f"exceed the limit of {self._unfinished_max_bytes} bytes"
             )

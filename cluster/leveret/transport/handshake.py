@@ -113,8 +113,8 @@ class Party:
         theirs, their_body = self._hello(wire, first), first.body
         if theirs.identity.node != expected:
             raise Refused(
-                f"node {theirs.identity.node} answers at the address of node {expected}; "
-                "correct the addresses in node.cluster, or in peers.listen of the two nodes"
+                f"node {theirs.identity.node} answers at the address of node {expected}; check "
+                "the settings node.cluster and peers.listen on both nodes"
             )
         check(theirs)
         await say(wire, PROOF, self._proof("dialler", my_body, their_body))

@@ -188,7 +188,7 @@ class Fields:
             raise Refused(
                 "the two nodes cannot communicate, because one supports protocol versions "
                 f"{oldest} to {version}, and the other supports versions {OLDEST} to {VERSION}; "
-                "install versions that are closer together"
+                "upgrade Leveret on the older node"
             )
         return version, oldest
 

@@ -381,8 +381,8 @@ class Peers:
         if self._notices.is_news("strangers", "too many"):
             count = len(self._strangers)
             log.warning(
-                "too many connections to the port for nodes have not logged in yet: closing the "
-                "oldest of these connections",
+                "too many connections on the port for nodes have not logged in yet, so the oldest "
+                "one is closed",
                 extra={"count": count},
             )
         until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
@@ -424,8 +424,8 @@ class Peers:
         they, old = hello.identity, self._links.get(hello.identity.node)
         if they.node < self._me.node:
             raise Refused(
-                f"node {they.node} opened a connection to node {self._me.node}, but only the node "
-                "with the higher id may open the connection"
+                f"node {they.node} opened a connection to node {self._me.node}, but a connection "
+                "must be opened by the node with the higher id"
             )
         if old is None or old.failure is not None:
             return

@@ -283,7 +283,7 @@ class CertificateAuthority:
         except (TypeError, UnsupportedAlgorithm) as error:
             raise ValueError(str(error)) from error
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise ValueError("the key is not an ECDSA key")  # noqa: TRY004 - it is the bytes' fault
+            raise ValueError("the private key is not an ECDSA key")  # noqa: TRY004 - it is the bytes' fault
         if key.public_key() != certificate.public_key():
             raise ValueError("the key does not belong to the certificate")
         return cls(cluster, certificate, key)

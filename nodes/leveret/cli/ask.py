@@ -93,7 +93,8 @@ def in_words(folder: Path) -> Iterator[None]:
         raise _FAILURES[error.kind](f"{error.text}{remedy}") from None
     except PermissionError:
         raise DataUnusable(
-            f"you have no permission to read {folder}; run this command as the user of the node"
+            f"you have no permission to read {folder}; run this command as the user who runs the "
+            "node"
         ) from None
     except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
         raise NodeUnreachable(

@@ -44,8 +44,9 @@ def find_node(data_dir: Path | None, name: str | None, *, is_any_member: bool = 
         return running[0]
     if not running:
         raise NodeUnreachable(
-            f"no node is running in {NODES.absolute()}; give its data folder with --data-dir or"
-            f" in {DATA_DIR}, or start a node with `leveret node` or `leveret cluster`"
+            f"no node is running in {NODES.absolute()}; start one with `leveret node` or `leveret "
+            "cluster`. To use a node in another folder, pass --data-dir or set the environment "
+            f"variable {DATA_DIR}"
         )
     names = ", ".join(str(folder.relative_to(Path.cwd())) for folder in running)
     raise NodeUnreachable(
@@ -68,7 +69,8 @@ def _named(name: str) -> Path:
     if found:
         return (running or found)[0]
     raise NodeUnreachable(
-        f"there is no node {name!r} in {NODES.absolute()}; give its data folder with --data-dir"
+        f"there is no node {name!r} in {NODES.absolute()}; if the node is in another folder, pass "
+        "that folder with --data-dir"
     )
 
 

@@ -91,8 +91,8 @@ def end_with_parent(parent: int) -> None:
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0) != 0:
         error = ctypes.get_errno()
         log.warning(
-            "could not arrange for this process to stop with its parent, so it may keep running "
-            "if the parent is killed",
+            "this process cannot watch its parent process, so it may keep running if the parent "
+            "is killed",
             extra={"reason": os.strerror(error)},
         )
     # The parent may have ended before the call; then nobody sends the signal any more.

@@ -210,8 +210,8 @@ class Processes:
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "the node's first process was removed from the cluster: remove its other "
-                    "processes, too, then start the node with an empty data folder"
+                    "the node's first process was removed from the cluster: remove the node's "
+                    "other processes as well, and then start the node with an empty data folder"
                 )
             return True
         return False
@@ -224,8 +224,8 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "a process does not serve clients after its restart, so the remaining "
-                        "processes were not restarted: look at the log of the failed process, "
+                        "one process was restarted but does not serve clients, so the remaining "
+                        "processes were not restarted. Look at the log of the failed process, "
                         "then send SIGHUP again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )

@@ -116,8 +116,8 @@ def parse_url(
     with suppress(InvalidUrl):  # its text may show a part of the password
         return _parsed(url, tls, name)
     raise InvalidUrl(
-        "the URL cannot be read, because it has a /, ? or # before its last @: in a password,"
-        " write / as %2F, ? as %3F, # as %23 and @ as %40"
+        "the URL cannot be read, because it has '/', '?' or '#' before its last '@'. In a "
+        "password, write / as %2F, ? as %3F, # as %23 and @ as %40"
     )
 
 
@@ -149,7 +149,7 @@ def _parsed(url: str, tls: ssl.SSLContext | None, name: str) -> Target:
     if "@" in parts.path and "@" not in parts.netloc:
         raise InvalidUrl("the URL does not contain a host")
     if parts.fragment:
-        raise InvalidUrl("the URL contains a #: in a password, write it as %23")
+        raise InvalidUrl("the URL contains a '#'; in a password, write it as %23")
     is_secure = parts.scheme == "amqps"
     user, _, hosts = parts.netloc.rpartition("@")
     user, colon, password = user.partition(":")
@@ -235,8 +235,8 @@ def _vhost(path: str) -> str:
         return "/"
     if "/" in path[1:]:
         raise InvalidUrl(
-            f"the virtual host {path[1:]!r} has a '/': write it as %2F (the default one is "
-            "%2F, or nothing at all)"
+            f"the virtual host {path[1:]!r} contains a '/': write each '/' as %2F. For the "
+            "default virtual host, write %2F or leave the path empty"
         )
     # One slash and nothing behind it: the empty name for the specification; everybody means "/".
     return unquote(path[1:]) or "/"

@@ -157,8 +157,8 @@ class Channel(Declarations):
             return
         if mandatory:
             raise Misuse(
-                "a mandatory message needs a channel with confirms, because the client needs "
-                "confirms to find out whether the broker has returned the message"
+                "a mandatory message needs a channel with confirms, because otherwise the client "
+                "cannot tell whether the broker has returned the message"
             )
         await connection._until_live()
         while self._core.transaction.committing is not None:

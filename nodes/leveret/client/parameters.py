@@ -88,7 +88,7 @@ class Parameters:
                 raise InvalidUrl(f"the URL's parameter {name!r} is not known: {_INSTEAD[name]}")
             if name not in (*_KNOWN, *_TIMEOUTS, *_PASSED_OVER, "no_verify_ssl"):
                 raise InvalidUrl(
-                    f"the URL's parameter {name!r} is not known; the known ones are: "
+                    f"the URL's parameter {name!r} is not known; the known parameters are: "
                     f"{', '.join(_KNOWN)}"
                 )
             self._values[name] = value

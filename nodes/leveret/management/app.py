@@ -132,11 +132,19 @@ def _endpoint(
         if request.method == "OPTIONS":
             return Response(headers=allow)
         if not takes_json(request.headers.get("accept", "")) and request.url.path[:5] == "/api/":
-            raise CallError(406, "not_acceptable", "this path only returns application/json")
+            raise CallError(
+                406,
+                "not_acceptable",
+                "this path can return only application/json, but the Accept header does not allow "
+                "that type",
+            )
         route = known.get(request.method)
         if route is None:
             raise CallError(
-                405, "method_not_allowed", f"this path accepts only {allow['allow']}", headers=allow
+                405,
+                "method_not_allowed",
+                f"this path accepts only the methods {allow['allow']}",
+                headers=allow,
             )
         request.scope["path_params"] = {
             name: unquote(value) for name, value in request.path_params.items()

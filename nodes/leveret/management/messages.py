@@ -171,7 +171,9 @@ async def move(
     """[Move messages](#move-messages) to another queue, keeping their order."""
     if count is None:
         if sequences is None:
-            raise bad_request("count is missing; set it to the maximum number of messages to move")
+            raise bad_request(
+                "the field 'count' is missing; set it to the maximum number of messages to move"
+            )
         count = len(sequences)
     return await call.ask(
         move_messages,

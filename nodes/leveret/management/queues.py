@@ -192,7 +192,8 @@ async def put_queue(
     """
     if exclusive:
         raise bad_request(
-            "an exclusive queue would be deleted when this request ends: declare it over AMQP"
+            "an exclusive queue cannot be declared over HTTP, because it would be deleted as soon "
+            "as the request ends: declare it over AMQP"
         )
     known = await call.ask(list_queues, vhost=vhost, names=[queue], counts=False)
     async with channel(call, vhost) as opened:

@@ -89,7 +89,7 @@ class _Gate:
                 raise CallError(
                     429,
                     "too_many_requests",
-                    f"the password was wrong {wrong} times: try again in {wait_s:.0f} s",
+                    f"a wrong password was entered {wrong} times: try again in {wait_s:.0f} s",
                     headers={"retry-after": f"{wait_s:.0f}"},
                 )
             guesser = self._guessers.setdefault(key, _Guesser())

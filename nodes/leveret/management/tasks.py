@@ -152,7 +152,7 @@ async def enable_events(call: Call, vhost: str) -> None:
         try:
             await opened.publish(body, exchange=REQUESTS, properties=properties)
         except NotFound:
-            raise bad_request("no worker has connected yet: start one") from None
+            raise bad_request("no worker has connected yet: start a worker first") from None
 
 
 def _hostname(worker: Worker) -> str:

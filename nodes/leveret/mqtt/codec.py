@@ -271,7 +271,7 @@ class Decoder:
             topic, payload = reader.text(), reader.binary()
             will = Will(topic, payload, qos, flags & 0x20 != 0, of_will)
         elif flags & 0x38:
-            raise malformed("CONNECT has flags for a will message, but no will message")
+            raise malformed("CONNECT sets Will QoS or Will Retain, but has no will message")
         if level < V5 and flags & 0xC0 == 0x40:
             raise malformed("CONNECT has a password, but no user name")
         return Connect(

@@ -258,7 +258,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             if not self._client.expiry_s:
                 raise MqttError(
                     Reason.PROTOCOL_ERROR,
-                    "DISCONNECT cannot set a session expiry, because CONNECT did not set one",
+                    "DISCONNECT cannot set a session expiry interval, because the interval in "
+                    "CONNECT was missing or 0",
                 )
             if expiry:
                 self._client.expire_after(min(expiry, self._expiry_max_s))

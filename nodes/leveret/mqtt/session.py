@@ -165,8 +165,8 @@ class MqttSession:
             channel.connection.rights.publish_actor(EXCHANGE, key)
         except errors.AmqpError as error:
             log.warning(
-                "the will message of a client will not be published, because the client has no "
-                "permission for its topic",
+                "ignored a client's will message, because the client has no permission to publish "
+                "to the message's topic",
                 extra={"connection": self._name, "reason": str(error)},
             )
             return False

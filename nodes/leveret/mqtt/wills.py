@@ -189,7 +189,9 @@ class Wills:
         except CatalogTimeout:
             return  # it is this node that is cut off
         log.info(
-            "publishing the will messages of clients whose node was lost", extra={"node": node}
+            "a node was lost, so this node is publishing the will messages of the lost node's "
+            "clients",
+            extra={"node": node},
         )
         for (vhost, _), will in wills.items():
             self.publish(vhost, will)

@@ -449,7 +449,8 @@ def _removed(stop: trio.Event) -> None:
     """End a node that the cluster has removed."""
     if not stop.is_set():
         log.warning(
-            "this node was removed from the cluster, so it stops; you may delete its data folder"
+            "this node is stopping, because it was removed from the cluster; you may delete its "
+            "data folder"
         )
     stop.set()
 

@@ -150,8 +150,8 @@ class AggregateActor(ProcessorActor):
                 plan = msgspec.json.decode(Record(octets).body, type=list[Planned])
             except msgspec.DecodeError:
                 log.warning(
-                    "a processor could not read its record of the messages that it has already "
-                    "combined, so it may combine some of them again",
+                    "a processor may combine some messages twice, because it could not read the "
+                    "list of messages that it has already combined",
                     extra=place.told,
                 )
                 return
@@ -393,7 +393,8 @@ def _as_json(part: Taken) -> bytes:
         return body
     if (text := text_of(body)) is None and part.body is None:
         raise ProcessingFailed(
-            "cannot add the message to a JSON array, because its body is neither JSON nor text"
+            "cannot add the message to the aggregate's JSON array, because its body is neither "
+            "JSON nor text"
         )
     return encoded(part.body if part.body is not None else text)
 

@@ -113,8 +113,7 @@ class Definition(
             )
         if self.src_queue is not None and self.src_queue in {self.dest_queue, self.failed_queue}:
             raise DefinitionError(
-                f"the processor would publish to {self.src_queue!r}, the queue that it takes "
-                "messages from"
+                f"the processor would publish to {self.src_queue!r}, which is its own source queue"
             )
         if self.dest_exchange_key is not None:
             Template(self.dest_exchange_key)
@@ -173,13 +172,12 @@ class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
         for text in (self.by, self.number, self.total):
             if Expression(text).growth > KEY_GROWTH_MAX:
                 raise DefinitionError(
-                    f"the expression {text!r} is too slow for an aggregate, which has to evaluate "
-                    "it for every part; use a simpler expression"
+                    f"the expression {text!r} is too slow: an aggregate has to evaluate it for "
+                    "every message, so use a simpler expression"
                 )
         if self.src_queue is not None and self.src_queue == self.incomplete_queue:
             raise DefinitionError(
-                f"the processor would publish to {self.src_queue!r}, the queue that it takes "
-                "messages from"
+                f"the processor would publish to {self.src_queue!r}, which is its own source queue"
             )
 
 
@@ -349,8 +347,8 @@ def check_name(name: str) -> None:
     """
     if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
         raise DefinitionError(
-            "a processor's name must be 1 to 238 octets long, because it becomes part of the "
-            "names of queues"
+            "a processor's name must be 1 to 238 octets long, because it is used in the names of "
+            "the processor's queues"
         )
 
 

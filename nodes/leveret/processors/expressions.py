@@ -83,8 +83,8 @@ class Expression:
         """Whether its text says more than where to look."""
         if self.growth > GROWTH_MAX:
             raise ExpressionError(
-                f"the result of {text!r} may be {self.growth} times as large as the message, but"
-                f" the limit is {GROWTH_MAX}"
+                f"the expression {text!r} could produce a result {self.growth} times as large as "
+                f"the message, but the limit is {GROWTH_MAX} times"
             )
 
     def of(self, message: Any, size_bytes: int) -> Any:  # noqa: ANN401 - a value of JSON

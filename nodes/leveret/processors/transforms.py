@@ -64,7 +64,8 @@ class Transforming:
             value = self._body.of(*taken.given(self._body))
             if value is None:
                 raise ProcessingFailed(
-                    f"the result of {self._body.text!r} is null for this message"
+                    f"the expression {self._body.text!r} returned null, so there is no body for "
+                    "the new message"
                 )
             body = encoded(value)
             properties.content_type, properties.content_encoding = JSON, None
@@ -72,7 +73,8 @@ class Transforming:
             changes = self._headers.of(*taken.given(self._headers))
             if not isinstance(changes, dict):
                 raise ProcessingFailed(
-                    f"the result of {self._headers.text!r} is not an object for this message"
+                    f"the expression {self._headers.text!r} must return the new headers as an "
+                    "object, but returned another type"
                 )
             table = {**(properties.headers or {}), **changes}
             properties.headers = {name: one for name, one in table.items() if one is not None}
@@ -109,8 +111,8 @@ class Splitting:
         size_bytes = len(common) * len(bodies) + sum(map(len, bodies))
         if size_bytes > PARTS_BYTES_MAX:
             raise ProcessingFailed(
-                f"the parts of the message would have {size_bytes} bytes with their headers, "
-                f"but the limit is {PARTS_BYTES_MAX}"
+                f"splitting the message would produce {size_bytes} bytes including headers, but "
+                f"the limit is {PARTS_BYTES_MAX}"
             )
         lives = has_life(common)
         records = (
@@ -125,7 +127,8 @@ class Splitting:
             value = self._elements.of(*taken.given(self._elements))
             if not isinstance(value, list):
                 raise ProcessingFailed(
-                    f"the result of {self._elements.text!r} is not an array for this message"
+                    f"the expression {self._elements.text!r} did not return an array, so the "
+                    "message cannot be split"
                 )
         elif is_msgpack(properties.content_type):
             # Unpacked and packed again as they are: what JSON has no word for stays.

@@ -358,7 +358,7 @@ class Calling:
         is_good = 200 <= answer.status < 300 and isinstance(self._definition, WebCall)
         if is_good and kind_of(kind) == JSON and not is_json(body):
             raise CallFailed(
-                "the web service's answer has the content type of JSON, but is not valid JSON",
+                "the web service's answer is not valid JSON, although its content type says JSON",
                 answer,
             )
         return answer
@@ -383,7 +383,8 @@ class Calling:
         else:
             if not isinstance(taken.body, dict):
                 raise ProcessingFailed(
-                    "the message's body is not a JSON object, so the answer cannot be added to it"
+                    "the message's body is not a JSON object, so the web service's answer cannot "
+                    "be added to it"
                 )
             value = value_of(answer.body, answer.kind)
             body = encoded({**taken.body, definition.answer_field: value})

@@ -217,5 +217,5 @@ class Blueprint:
             try:
                 step.stop(parent)
             except (Exception, SystemExit):
-                log.exception("could not stop the step %s", type(step).__name__)
+                log.exception("could not stop the bootstep %s", type(step).__name__)
         self._calls[2]()

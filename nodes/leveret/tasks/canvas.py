@@ -92,8 +92,8 @@ class _Several(Signature):
     @property
     def type(self) -> Task[..., Any, Any]:
         raise ImproperlyConfigured(
-            "the attribute 'type' exists only for the signature of a single task, not for "
-            f"{self.task}"
+            f"a {self.task} signature has no attribute 'type', because it does not stand for a "
+            "single task"
         )
 
 

@@ -472,8 +472,8 @@ def moment(name: str, said: Any, now: datetime) -> datetime | None:
         return in_utc(said if isinstance(said, datetime) else _read(said, now))
     except (TypeError, ValueError, OverflowError):
         raise ValueError(
-            f"{name} must be a number of seconds from now, or a time such as 2030-01-01T12:00, "
-            f"not {said!r}"
+            f"{name} must be either a delay in seconds or a time such as 2030-01-01T12:00, not "
+            f"{said!r}"
         ) from None
 
 

@@ -209,8 +209,8 @@ def _zone_of(moment: datetime) -> tzinfo:
     if abs(in_utc(moment) - clock.now()) < timedelta(minutes=1):
         return UTC
     raise ImproperlyConfigured(
-        "crontab: nowfun returns a time without a time zone: pass tz=ZoneInfo('Europe/Berlin')"
-        " instead"
+        "crontab: nowfun returns a time without a time zone; replace nowfun with an argument such "
+        "as tz=ZoneInfo('Europe/Berlin')"
     )
 
 
@@ -346,7 +346,9 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         raise self._never()
 
     def _never(self) -> ImproperlyConfigured:
-        return ImproperlyConfigured(f"{self!r} is never due: there is no such day")
+        return ImproperlyConfigured(
+            f"the schedule {self!r} will never be due: there is no such day"
+        )
 
 
 def _crontab(kind: type[crontab], fields: tuple[Field, ...], tz: tzinfo | None) -> crontab:
@@ -415,7 +417,7 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
             due: datetime = found.datetime().replace(tzinfo=UTC, microsecond=0)
             if due > moment:
                 return due
-        raise ImproperlyConfigured(f"{self!r} is never due")
+        raise ImproperlyConfigured(f"the schedule {self!r} will never be due")
 
     def __repr__(self) -> str:
         return f"<solar: {self.event} at {self.lat}, {self.lon}>"

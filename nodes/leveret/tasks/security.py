@@ -88,7 +88,8 @@ class Signing:
         certificate = self._signers.get(name)
         if certificate is None:
             raise SecurityError(
-                f"the certificate of the signer {name.decode(errors='replace')!r} is missing"
+                f"the message was signed by {name.decode(errors='replace')!r}, but this signer's "
+                "certificate is missing"
             )
         check_time(certificate)
         public = certificate.public_key()

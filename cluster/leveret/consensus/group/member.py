@@ -334,9 +334,8 @@ class Member:
     def _take_back(self) -> None:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
-            "a majority of the nodes may have lost confirmed messages of queues with "
-            "`x-durability: written`; this node resends the messages that its own clients "
-            "published",
+            "queues with `x-durability: written` may have lost confirmed messages on a majority "
+            "of the nodes; this node is resending the messages that its own clients published",
             extra={"group": self.number},
         )
         self.log.begin_again()

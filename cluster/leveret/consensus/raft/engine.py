@@ -88,7 +88,7 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
         )
     if (log.term_at(index - 1), log.term_at(index)) != (snapshot.previous_term, snapshot.term):
         raise BadSnapshot(
-            f"log entry {index} does not match the snapshot, which was taken at this index"
+            f"the snapshot was taken at log entry {index}, but does not match that entry"
         )
 
 
@@ -484,7 +484,8 @@ class Engine:
             # Anything else is the machine's, whose state is unknown now.
             self._failed = error
             raise MachineFailed(
-                f"a command in log entry {index} raised an exception, so this Raft group stops"
+                f"this Raft group has stopped, because a command in log entry {index} raised an "
+                "exception"
             ) from error
 
     def _note_role(self) -> None:

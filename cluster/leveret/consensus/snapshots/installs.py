@@ -325,8 +325,8 @@ class Installing:
         if index is None:
             return False
         log.info(
-            "stopped fetching the snapshot of a Raft group, because this node has caught up from "
-            "the log in the meantime",
+            "this node no longer needs the snapshot that it was fetching, because it has caught "
+            "up with the Raft group's log",
             extra={"group": self._log.number},
         )
         self.give_up()
@@ -353,8 +353,8 @@ def finish_install(group_log: GroupLog, snapshot: Snapshot) -> None:
     index = snapshot.index
     if index > group_log.last_index and index in group_log and index - 1 in group_log:
         log.info(
-            "a crash had interrupted the installation of a Raft group's snapshot; the "
-            "installation is now complete",
+            "finished installing the snapshot of a Raft group; a crash had interrupted the "
+            "installation",
             extra={"group": snapshot.group, "index": index},
         )
         begin_log_anew(group_log, SnapshotMark(index, snapshot.term, snapshot.prev_term))

@@ -45,6 +45,6 @@ def go_on_alone(
         group_log.save_vote(term, node)
         group_log.append(alone, group_log.last_index + 1, term)
     log.warning(
-        "this node continues as the only member of its Raft groups, as an operator requested",
+        "at an operator's request, this node is now the only member of its Raft groups",
         extra={"node": node},
     )

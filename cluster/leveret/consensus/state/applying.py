@@ -138,8 +138,8 @@ class Applied:
             raise  # of this process, not of the command: the next start may have more
         except Exception as error:
             log.exception(
-                "skipped a command, because it causes an error on every node; please report "
-                "the stack trace",
+                "skipped a command in the Raft log, because it causes an error on every node; "
+                "please report the stack trace",
                 extra={"group": self._group, "entry": step.entry, "offset": step.offset},
             )
             reason = f"{type(error).__name__}: {error}"

@@ -197,8 +197,8 @@ class Channel(ChannelState):
             return error_of(error)
         except Exception:  # a bug ends this connection, not the node
             log.exception(
-                "an error in Leveret interrupted a client's request, so the client's "
-                "connection is closed; please report the stack trace",
+                "an error in Leveret interrupted a client's request, so the node closed the "
+                "client's connection; please report the stack trace",
                 extra={"connection": self.connection.session.name},
             )
             return errors.internal_error()

@@ -74,6 +74,6 @@ async def _brought_to(folder: Path, verb: str, wanted: str) -> ApplicationState:
                     return reply
             await trio.sleep(LOOK_S)
     raise NotDone(
-        f"the node is not {wanted} after {WITHIN_S:g} s; look at `leveret ctl status` and the"
-        " node's log"
+        f"the node did not reach the state '{wanted}' within {WITHIN_S:g} s; look at `leveret ctl "
+        "status` and the node's log"
     )

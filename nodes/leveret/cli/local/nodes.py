@@ -306,9 +306,8 @@ class LocalCluster:
             return
         silent = next(node for node in nodes if node.state is not State.UP)
         raise InternalFailure(
-            f"{silent.name} does not answer after {START_WITHIN_S:g} s; the last lines of"
-            f" {silent.log}:\n"
-            f"{silent.log_tail()}"
+            f"{silent.name} did not answer within {START_WITHIN_S:g} s; the last lines of "
+            f"{silent.log}:\n{silent.log_tail()}"
         )
 
     async def stop(self) -> None:

@@ -92,7 +92,9 @@ def _become(user: str | None, group: str | None, umask: str | None) -> None:
         os.setgid(gid)
         os.setuid(uid)
     except (KeyError, ValueError) as error:
-        raise BadConfiguration(f"--uid, --gid, --umask: {error.args[0]}") from error
+        raise BadConfiguration(
+            f"--uid, --gid or --umask has an invalid value: {error.args[0]}"
+        ) from error
     except PermissionError as error:
         raise BadConfiguration("only root can run a worker as another user") from error
 

@@ -90,8 +90,8 @@ def _nodes(words: tuple[str, ...]) -> list[Node]:
         names = [f"celery{number}" for number in range(1, int(names[0]) + 1)]
     if not names:
         raise BadConfiguration(
-            "give the names of the workers, or their number, for example: leveret multi start w1 "
-            "w2 -A proj"
+            "give either a list of worker names or the number of workers, for example: leveret "
+            "multi start w1 w2 -A proj"
         )
     for option, value in (("-A", before_command("app")), ("-b", before_command("broker"))):
         if value:

@@ -425,5 +425,7 @@ def _warn(app: App, *, pool: str) -> None:
         for name in ("worker_max_tasks_per_child", "worker_max_memory_per_child"):
             if app.conf[name]:
                 log.warning(
-                    "%s works only with processes, but this worker runs functions in threads", name
+                    "the setting %s works only with processes, but this worker runs tasks in "
+                    "threads",
+                    name,
                 )

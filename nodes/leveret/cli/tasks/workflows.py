@@ -74,8 +74,8 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         say(visible(f"{name} has open runs, but this app has no workflow with that name"))
     if broken:
         raise PromiseBroken(
-            f"this code would pause {broken} of {checked} open runs; keep the old steps for them "
-            "with flow.version"
+            f"deploying this code would pause {broken} of {checked} open runs; use flow.version "
+            "to keep the old steps for these runs"
         )
     say(f"This code can continue all open runs: {checked} checked.")
 
@@ -116,4 +116,6 @@ def _by_http(url: str, operation: Operation[..., Any], **arguments: object) -> o
             reason = error.read(500).decode(errors="replace")
         raise NotDone(f"{node} answered with status {error.code}: {reason}") from None
     except (OSError, HTTPException, ValueError) as error:
-        raise NodeUnreachable(f"{node} did not answer as a node does: {error}") from None
+        raise NodeUnreachable(
+            f"{node} cannot be reached, or is not a Leveret node: {error}"
+        ) from None

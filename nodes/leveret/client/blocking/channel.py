@@ -111,8 +111,8 @@ class Channel(Declarations):
             return
         if mandatory:
             raise Misuse(
-                "a mandatory message needs a channel with confirms, because the client needs "
-                "confirms to find out whether the broker has returned the message"
+                "a mandatory message needs a channel with confirms, because otherwise the client "
+                "cannot tell whether the broker has returned the message"
             )
         while True:
             connection._wait_ready()

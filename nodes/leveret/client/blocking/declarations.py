@@ -38,7 +38,10 @@ def _blocking(
         except StopIteration as done:
             value: T = done.value
             return value
-        raise AssertionError(f"{call.__name__} must wait only for the broker's answer")
+        raise AssertionError(
+            f"{call.__name__}() tried to wait for something other than the broker's answer; "
+            "please report this"
+        )
 
     blocking.__module__ = __name__
     blocking.__doc__ = _MAIN.sub(_body, call.__doc__ or "")

@@ -398,7 +398,11 @@ class ConnectionCore:
             case spec.ConnectionBlocked():
                 self.blocked = method.reason or "no reason given"
                 told = {"reason": self.blocked}
-                log.warning("the broker makes publishers wait: %s", self.blocked, extra=told)
+                log.warning(
+                    "the broker has blocked publishing on this connection: %s",
+                    self.blocked,
+                    extra=told,
+                )
             case spec.ConnectionUnblocked():
                 self._unblock()
             case spec.ConnectionUpdateSecretOk() if self._secrets:

@@ -156,8 +156,8 @@ def _watermark(raw: object) -> Watermark:
         return Watermark(fraction=float(number))
     if not unit and number < _LEAST_WATERMARK:
         raise ValueError(
-            f"{expected}; without a unit, the value means {number:g} bytes, which is too little "
-            "memory for a node"
+            f"{expected}; a number without a unit is read as {number:g} bytes, which is too "
+            "little memory for a node"
         )
     try:
         return Watermark(size_bytes=_size(raw))

@@ -41,6 +41,7 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "could not save the details of a skipped command for a bug report",
+                "a command in the Raft log was skipped, and its details could not be saved for a "
+                "bug report",
                 extra={"file": name},
             )

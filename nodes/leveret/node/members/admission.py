@@ -128,9 +128,8 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"node {node} of this cluster has never started, and its default name "
-                        f"'node-{node}' is already used by another node; start node {node}, then "
-                        "try again"
+                        f"node {node} of this cluster has never started, and another node is "
+                        f"using its default name 'node-{node}'; start node {node}, then try again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

@@ -139,8 +139,8 @@ async def become_member(
         return member
     if disk.list("segments"):
         raise MembershipError(
-            f"the data folder {config.node.data_dir} belongs to a node that did not join a"
-            " cluster; to join one, choose an empty folder with --data-dir"
+            f"the data folder {config.node.data_dir} belongs to a node that did not join a "
+            "cluster; to join a cluster, choose an empty folder with --data-dir"
         )
     if found is None:
         # Kept before it is said: whoever asks again with the same incarnation gets the same number.
@@ -497,7 +497,7 @@ def _membership(file: _File) -> Membership:
         ValueError: an address or a name is malformed, or its node is not among the members.
     """
     if file.node not in file.members:
-        raise ValueError("this node is missing from the list of members in its own member file")
+        raise ValueError("this node's member file does not list the node itself as a member")
     if not (is_cluster_id(file.cluster) and file.name):
         raise ValueError("the member file contains an invalid name for the cluster or the node")
     read = {

@@ -127,7 +127,7 @@ class Admin:
                 except trio.WouldBlock:
                     log.warning(
                         "ignored a request from another node, because that node sent too many "
-                        "at the same time",
+                        "requests at the same time",
                         extra={"peer": sender},
                     )
             case ("answer", int(number), bytes(answer)):

@@ -413,8 +413,8 @@ class Service:
             kind = named(aliases.get(kind, kind))
         if not (isinstance(kind, type) and issubclass(kind, Scheduler)):
             raise ImproperlyConfigured(
-                f"{kind!r} isn't derived from leveret.tasks.beat.Scheduler. If it is made for "
-                "Celery, start the command with --as-celery"
+                f"{kind!r} isn't derived from leveret.tasks.beat.Scheduler. If this class was "
+                "written for Celery, start the command with --as-celery"
             )
         return kind(
             app=self.app,

@@ -105,7 +105,11 @@ def present(app: Caller, called: AnyResult, key: Key, holder: str) -> AsyncResul
     Raises:
         DuplicateTaskError: who called wants that.
     """
-    log.info("task %s already has the unique key %s, so no second task was sent", holder, key.name)
+    log.info(
+        "task %s already has the unique key %s, so the duplicate task was not sent",
+        holder,
+        key.name,
+    )
     now = running.get()
     if now is not None and called.as_tuple() in now[1].children:
         now[1].children.remove(called.as_tuple())

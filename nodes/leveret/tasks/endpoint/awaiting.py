@@ -102,7 +102,7 @@ async def on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
     try:
         return (await until(future)).unwrap()
     except asyncio.CancelledError as error:
-        raise RuntimeError("asyncio has cancelled the coroutine") from error
+        raise RuntimeError("the coroutine was cancelled by its asyncio event loop") from error
     finally:
         future.cancel()
 

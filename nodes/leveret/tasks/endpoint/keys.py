@@ -131,7 +131,7 @@ def check_key(option: str, chosen: object, function: Callable[..., Any], name: s
     fields = [chosen] if isinstance(chosen, str) else chosen
     if not isinstance(fields, list | tuple) or not set(fields) <= set(known):
         raise ImproperlyConfigured(
-            f"{name}: {option} must be True, a function, or names of arguments "
+            f"{name}: {option} must be True, a function, or some of the task's argument names "
             f"({', '.join(known)}), not {chosen!r}"
         )
 

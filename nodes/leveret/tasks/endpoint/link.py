@@ -366,8 +366,10 @@ class Link:
         def ended() -> None:
             error = deliveries.error
             if isinstance(error, ConnectionLost) or not isinstance(error, ConnectionClosed):
-                log.warning("cannot receive any more results", extra={"why": str(error)})
-            over(OperationalError(f"cannot receive any more results: {error}"))
+                log.warning(
+                    "this app can no longer receive task results", extra={"why": str(error)}
+                )
+            over(OperationalError(f"this app can no longer receive task results: {error}"))
 
         deliveries.hand_to(came, ended)
 

@@ -283,4 +283,4 @@ def _tell(listener: Callable[[dict[str, Any]], object], meta: Meta) -> None:
     try:
         listener(meta.to_wire())
     except Exception:
-        log.exception("your callback on_message failed for task %s", meta.task_id)
+        log.exception("your on_message callback failed for task %s", meta.task_id)

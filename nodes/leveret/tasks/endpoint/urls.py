@@ -102,7 +102,7 @@ def _of_tls(options: Mapping[str, object]) -> dict[str, object]:
                 found[_TLS[name]] = value
         elif name not in _TLS_PASSED_OVER:
             raise ImproperlyConfigured(
-                f"broker_use_ssl: {name!r} is not known; the known ones are: cert_reqs, "
+                f"broker_use_ssl: {name!r} is not known; the known options are: cert_reqs, "
                 f"{', '.join(_TLS)}"
             )
     return found

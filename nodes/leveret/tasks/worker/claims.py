@@ -102,7 +102,7 @@ class Claims:
                 await channel.bind_queue(self._queue, EXCHANGE, _ENDED + key)
         except ClientError as error:
             log.warning(
-                "could not report that task %s has ended, so it may run again: %s",
+                "could not report that task %s has ended, so the task may run again: %s",
                 request.id,
                 error,
             )
@@ -124,8 +124,8 @@ class Claims:
         key = run_of(request)
         while (found := await self._others.about(key)) == "" and key not in self._claimed:
             log.info(
-                "task %s has to wait, because it is still running on another worker that briefly "
-                "lost its connection",
+                "task %s is not started here yet, because it is still running on another worker "
+                "that briefly lost its connection",
                 request.id,
             )
             await holding.wait(LOOK_S)

@@ -119,8 +119,8 @@ async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
         command = [sys.executable, "-ISc", look, pattern, hostname]
         return (await trio.run_process(command, check=False, capture_stderr=True)).returncode == 0
     log.warning(
-        "skipped a control request, because its pattern for worker names takes too long to match: "
-        "%r",
+        "skipped a control request, because matching its pattern against the worker's name takes "
+        "too long: %r",
         pattern,
     )
     return False

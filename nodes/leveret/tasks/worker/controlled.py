@@ -95,7 +95,8 @@ class Controlled:
             return False
         if self._begin is None:
             raise ImproperlyConfigured(
-                "the worker is starting or stopping, so it cannot consume another queue now"
+                "the worker is starting or stopping, so it cannot start consuming from another "
+                "queue now"
             )
         await self._begin(queue)
         self.queues.append(queue)

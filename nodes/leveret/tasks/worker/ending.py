@@ -148,7 +148,7 @@ class Endings:
                 if ended.is_failure or (is_for_now and not isinstance(error, _FOR_GOOD)):
                     raise
                 log.exception(
-                    "could not send the tasks that follow task %s[%s]", request.task, request.id
+                    "could not send the follow-up tasks of task %s[%s]", request.task, request.id
                 )
                 request.children = children
                 failed = Ended(states.FAILURE, error, format_exc(), ended.runtime_s)

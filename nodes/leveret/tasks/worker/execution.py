@@ -178,7 +178,7 @@ class Execution:
             await self._claims.has_ended(request, self._holding)
             or await self._finished.has(request)
         ):
-            log.info("task %s has already ended, so the worker skips this second delivery", name)
+            log.info("task %s has already ended, so the worker skips this duplicate delivery", name)
             await delivery.ack()
             return
         if await self._is_postponed(request, delivery, queue):
@@ -279,7 +279,7 @@ class Execution:
             raise
         except Exception as error:
             log.exception(
-                "the tasks that should follow task %s will not run, because they are invalid", name
+                "the follow-up tasks of task %s will not run, because they are invalid", name
             )
             request.callbacks = request.errbacks = request.chain = request.chord = None
             failed = ended if ended.is_failure else Ended(states.FAILURE, error)

@@ -105,7 +105,8 @@ class Keys:
                 await self._link.send(marked(str(request.headers[HEADER]), request.id, for_ms))
             except ClientError as error:
                 log.info(
-                    "could not extend the unique key of task %s, so it may expire too soon: %s",
+                    "could not extend the unique key of task %s, so the key may expire too soon: "
+                    "%s",
                     request.id,
                     error,
                 )
@@ -119,7 +120,8 @@ class Keys:
                 await self._link.follow(free(str(headers[HEADER]), str(id_)))
             except ClientError as error:
                 log.warning(
-                    "could not free the unique key of task %s, so it stays until it expires: %s",
+                    "could not free the unique key of task %s, so the key remains in use until it "
+                    "expires: %s",
                     id_,
                     error,
                 )

@@ -110,8 +110,8 @@ def limits_of(task: Task[..., Any, Any]) -> list[Limit]:
     if task.at_most is not None:
         if not isinstance(task.at_most, int) or task.at_most < 1:
             raise ImproperlyConfigured(
-                f"{task.name}: at_most, the number of tasks that may run at the same time, must "
-                f"be at least 1, not {task.at_most!r}"
+                f"{task.name}: the concurrency limit 'at_most' must be 1 or more, not "
+                f"{task.at_most!r}"
             )
         found.append(Limit(task.at_most))
     rate = per_second(task.cluster_rate_limit)

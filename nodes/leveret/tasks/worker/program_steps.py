@@ -75,7 +75,7 @@ async def _take(app: App, consumer: Consumer, queue: Queue, channel: Channel) ->
     try:
         await declare(channel, queue)
     except ChannelClosed as error:
-        log.error("queue %s cannot be consumed: %s", queue.name, error)  # noqa: TRY400 - no bug
+        log.error("cannot consume from queue %s: %s", queue.name, error)  # noqa: TRY400 - no bug
         await trio.sleep(AGAIN_S)
         raise
     async for message in channel.consume(queue.name, prefetch=consumer.prefetch_count):

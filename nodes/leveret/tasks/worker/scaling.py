@@ -40,8 +40,8 @@ def bounds(most: object, least: object = 1) -> Bounds:
         found = Bounds(0, 1)
     if not found.least <= found.most <= PLACES_MAX:
         raise ImproperlyConfigured(
-            f"autoscale cannot be {most},{least}: give the highest and then the lowest number of "
-            "concurrent tasks, such as 10,3"
+            f"autoscale cannot be {most},{least}: write the concurrency as MAXIMUM,MINIMUM, such "
+            "as 10,3"
         )
     return found
 

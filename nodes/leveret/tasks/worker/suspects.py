@@ -165,8 +165,7 @@ class Caution:
             await self._link.channel.publish(b"", REVOKED, properties=properties)
         except ClientError as error:
             log.warning(
-                "could not tell the other workers that task %s crashes the process that runs it: "
-                "%s",
+                "could not tell the other workers that task %s crashes worker processes: %s",
                 request.task,
                 error,
             )

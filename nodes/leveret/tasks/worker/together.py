@@ -68,7 +68,8 @@ class Together(Generic[T]):
             except ClientError as error:
                 if isinstance(error, NotFound) or trio.current_time() > deadline:
                     log.warning(
-                        "cannot find out which tasks have already run, so some may run again: %s",
+                        "cannot find out which tasks have already run, so some tasks may run "
+                        "twice: %s",
                         error,
                     )
                     return {}

@@ -254,7 +254,10 @@ class Worker(Controlled):
         with trio.move_on_after(REVOKED_S) as waiting:
             await self.knows_revoked.wait()
         if waiting.cancelled_caught:
-            log.warning("the list of revoked tasks is not loaded yet, so revoked tasks may run")
+            log.warning(
+                "the list of revoked tasks is not loaded yet, so the worker may run a task that "
+                "was revoked"
+            )
         await self._allow(channel)
         async with trio.open_nursery() as consuming:
 
@@ -284,12 +287,15 @@ class Worker(Controlled):
                             if queue.name not in self._consumers:
                                 raise
                             # Somebody made it otherwise meanwhile; the other queues go on.
-                            log.error("queue %s cannot be consumed: %s", queue.name, error)  # noqa: TRY400
+                            log.error("cannot consume from queue %s: %s", queue.name, error)  # noqa: TRY400
                         except ConnectionClosed as error:  # without a majority of its nodes
                             if is_over(link.connection):
                                 raise
                             log.warning(
-                                "consuming queue %s again after an error: %s", queue.name, error
+                                "the worker is restarting its consumer for queue %s after an "
+                                "error: %s",
+                                queue.name,
+                                error,
                             )
                         link.forget(queue)
                         await trio.sleep(AGAIN_S)
@@ -373,7 +379,8 @@ async def _keep_on(connection: Connection, work: Callable[[Channel], Awaitable[N
             if is_over(connection):
                 raise
             log.info(
-                "restarting consumers and background steps",
+                "one of the worker's channels failed, so the worker opens a new one; running "
+                "tasks are not affected",
                 extra={"why": str(errors.exceptions[0])},
             )
         await trio.sleep(AGAIN_S)

@@ -88,8 +88,8 @@ async def cluster_let_go(parts: NodeParts, node: str) -> Leaving:
     if parts.catalog.model.is_placing_paused:
         raise ControlError(
             "refused",
-            f"{member.name} cannot be removed, because rebalancing is paused, so its replicas "
-            "cannot move to other nodes",
+            f"{member.name} cannot be removed while rebalancing is paused, because its replicas "
+            "must first move to other nodes",
             remedy="to resume rebalancing, run: leveret ctl cluster rebalance --resume",
         )
     told = await _tell_all(parts.admin, up, member.id, for_s=LET_GO_S)
@@ -145,8 +145,8 @@ def _check_majority(
     if others and 2 * len(others & up) <= len(others):
         raise ControlError(
             "unavailable",
-            f"only {len(others & up)} of the {len(others)} nodes that would remain can be"
-            " reached, but a majority is necessary",
+            f"only {len(others & up)} of the {len(others)} nodes that would remain can be "
+            "reached, but a majority is necessary",
             remedy=f"start {_named(others - up, names)} first, or remove one of the nodes "
             "that are down instead",
         )

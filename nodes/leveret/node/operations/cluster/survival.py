@@ -35,14 +35,15 @@ async def cluster_survive(
     if voters <= {me.node}:
         raise ControlError(
             "refused",
-            f"{me.name} can already work without other nodes",
+            f"{me.name} does not need this command, because it is already the only voting node",
             remedy="remove lost nodes with `leveret ctl cluster remove`",
         )
     up = [others.get(node, f"node {node}") for node in parts.admin.others]
     if up:
         raise ControlError(
             "refused",
-            f"{' and '.join(up)} can still be reached, so the cluster would split into two",
+            f"{' and '.join(up)} can still be reached, so this command would split the cluster in "
+            "two",
             remedy=(
                 "if half of the nodes or more are lost, choose one node to continue with, and "
                 "stop all others. The stopped nodes can join again later with empty data folders"
@@ -51,7 +52,7 @@ async def cluster_survive(
     if not parts.replicas.are_voters([me.node]):
         raise ControlError(
             "refused",
-            f"{me.name} does not have all data yet",
+            f"{me.name} has not received all of the cluster's data yet",
             remedy="continue with another node, or restore the cluster from a back-up",
         )
     if is_agreed:

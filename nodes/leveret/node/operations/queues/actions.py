@@ -275,8 +275,8 @@ async def move_messages_here(
     except Interrupted:
         raise ControlError(
             "unavailable",
-            f"the queue's leader changed while it was moving up to {count} messages, so it is"
-            " unknown how many of them were moved",
+            "the queue's leader changed during the move, so any number of messages from 0 to "
+            f"{count} may have been moved",
             remedy="look at the message counts in `leveret ctl list_queues`, then run the command"
             " again for the remaining messages",
         ) from None

@@ -53,7 +53,8 @@ async def act_here(parts: NodeParts, uid: int, action: LeadAction[R]) -> R:
         raise _NOT_LEADING from None
     except NotForStreams:
         raise ControlError(
-            "refused", f'queue "{queue.name}" is a stream, and streams do not support this'
+            "refused",
+            f'queue "{queue.name}" is a stream, and streams do not support this operation',
         ) from None
     except trio.TooSlowError:
         raise _no_leader(queue) from None

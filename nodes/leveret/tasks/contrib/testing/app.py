@@ -27,7 +27,7 @@ class Trap:
 
     def __getattr__(self, name: str) -> Any:
         raise RuntimeError(
-            f"this test must not use the current app, but it accessed this attribute: {name}"
+            f"this test must not use the current app, but it accessed current_app.{name}"
         )
 
 
