@@ -127,6 +127,6 @@ async def test_a_message_of_too_many_parts_goes_aside_whole(autojump_clock) -> N
         failed = await here.take("processor.s.failed", 2)
         assert [b"1"] == [one.body for one in await here.take("out", 1)]
 
-    first, second = sorted(one.properties.headers["x-processor-error"] for one in failed)
-    assert "the message would be split into 100001 parts, but the limit is 100000" == first
-    assert "splitting the message would produce 9" in second
+    too_big, too_many = sorted(one.properties.headers["x-processor-error"] for one in failed)
+    assert "the message would be split into 100001 parts, but the limit is 100000" == too_many
+    assert "splitting the message would produce 9" in too_big

@@ -39,7 +39,7 @@ def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
         assert "3 messages wait, and the queue has no consumer." in ctl("diagnose_queue orders")
         found = json.loads(ctl("search_messages --field n=1 --json"))
         assert [(one["queue"], one["sequence"]) for one in found["messages"]] == [("orders", 2)]
-        assert "give only one of" in ctl("search_messages --text n --delete", 2)
+        assert "exactly one of these options" in ctl("search_messages --text n --delete", 2)
         moved = ctl("search_messages orders --field n=1 --move-to parked")
         assert moved.endswith("1 of 3 messages match; 1 were moved\n")
         published, *_, summary = ctl("trace m1").splitlines()

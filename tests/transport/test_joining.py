@@ -400,7 +400,7 @@ async def test_without_the_authoritys_key_a_member_says_who_can_admit(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=r"ca\.key is missing from .* its ca\.pem.*join through a"
+            Refused, match=r"ca\.key is missing on that node.* as ca\.pem.*join through a"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()

@@ -84,7 +84,7 @@ def parse_old(address: str) -> OldAddress | None:
         return None
     if address.startswith("$"):
         # Such as Azure's `$cbs`: a queue of that name would swallow the requests.
-        raise Failure(NOT_FOUND, f"there is no node '{address[:300]}'")
+        raise Failure(NOT_FOUND, f"the address '{address[:300]}' does not exist")
     parts = [part.replace("%2F", "/") for part in address.split("/")]
     if not address.startswith("/"):
         parts = ["", "queue", address.replace("%2F", "/")]
@@ -139,7 +139,11 @@ def unescape(part: str) -> str:
         with suppress(UnicodeDecodeError):
             if len(octets) <= SHORTSTR_MAX:
                 return octets.decode()
-    raise Failure(INVALID_FIELD, f"'{part[:300]}' is not a percent-encoded name")
+    raise Failure(
+        INVALID_FIELD,
+        f"'{part[:300]}' is not a valid name: a name must be percent-encoded UTF-8 of at most "
+        f"{SHORTSTR_MAX} bytes",
+    )
 
 
 def _name(part: str, address: str) -> str:

@@ -172,8 +172,8 @@ class Decoder:
             if len(self._unfinished) >= UNFINISHED_MAX:
                 raise Failure(
                     FRAMING,
-                    f"more than {UNFINISHED_MAX} messages are only partly transferred at the same "
-                    "time",
+                    f"the client has more than {UNFINISHED_MAX} unfinished message transfers at "
+                    "the same time",
                 )
             message = self._unfinished[place] = _Unfinished(said)
         message.size_bytes += len(payload)

@@ -128,7 +128,7 @@ def converted(payload: bytes) -> Converted:
         elif code == _DATA and not is_encoded:
             data = decode(payload[start:end])[0]
             if not isinstance(data, bytes):
-                raise broken("the data of a message is not binary")
+                raise broken("the data section of a message is not binary")
             body.append(data)
         elif code != _FOOTER or is_encoded:
             is_encoded = True
@@ -138,7 +138,10 @@ def converted(payload: bytes) -> Converted:
     if not body:
         raise broken("a message has no body")
     if head_end > HEADER_BYTES_MAX:
-        raise Failure(TOO_LARGE, f"properties and annotations are above {HEADER_BYTES_MAX} bytes")
+        raise Failure(
+            TOO_LARGE,
+            f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
+        )
     head = payload[:head_end]
     sizes = b"" if is_encoded or len(body) == 1 else encode(Array(UInt(len(one)) for one in body))
     is_small = len(head) + len(sizes) + len(footer) <= REMEMBERED_BYTES_MAX
@@ -209,8 +212,8 @@ def _tail(
     for name, value in found.get(_APPLICATION, {}).items():
         if not isinstance(name, str) or isinstance(value, list | dict):
             raise broken(
-                "each application property must have a string as its name and a value of a simple "
-                "type"
+                "the name of an application property must be a string, and its value must have a "
+                "simple type"
             )
         if name not in _ORDERS and not _is_reserved(name) and len(name.encode()) <= _SHORT_MAX:
             put(headers, name, value)
@@ -227,7 +230,10 @@ def _tail(
     except (TypeError, ValueError) as error:
         raise Failure(INVALID_FIELD, str(error)) from None
     if len(tail) > HEADER_BYTES_MAX:
-        raise Failure(TOO_LARGE, f"properties and annotations are above {HEADER_BYTES_MAX} bytes")
+        raise Failure(
+            TOO_LARGE,
+            f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
+        )
     _, user_id, to, subject = given[:4]
     return tail, (
         to if isinstance(to, str) else None,
@@ -292,7 +298,9 @@ def _read_annotations(
     for name, value in given.items():
         if not isinstance(name, Symbol) or not name.startswith("x-") or len(name) > _SHORT_MAX:
             raise Failure(
-                INVALID_FIELD, f"message annotation {name!r} is not a symbol that starts with 'x-'"
+                INVALID_FIELD,
+                "the name of a message annotation must be a symbol that starts with 'x-', not "
+                f"{name!r}",
             )
         if name == "x-basic-type" and isinstance(value, str) and len(value.encode()) <= _SHORT_MAX:
             values["type"] = str(value)

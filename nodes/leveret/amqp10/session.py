@@ -145,7 +145,8 @@ class Session:
         if ahead > SERIAL >> 1:
             raise Failure(
                 WINDOW,
-                f"next-incoming-id {known} is above our next-outgoing-id {self._next_outgoing}",
+                "the client's flow frame counts transfers that the broker has not sent: its "
+                f"next-incoming-id is {known}, but can be at most {self._next_outgoing}",
                 scope="session",
             )
         self._remote_window = max(flow.incoming_window - ahead, 0)

@@ -136,7 +136,7 @@ class _Parser:
 
     def _need(self, text: str) -> None:
         if not self._take(text):
-            raise SqlError(f"{text} is missing before {self._tokens[self._at].text!r}")
+            raise SqlError(f"the SQL filter needs {text} before {self._tokens[self._at].text!r}")
 
     def end(self) -> None:
         """Take the end.
@@ -197,7 +197,9 @@ class _Parser:
             self._need("AND")
             found = _both(low, _compared("<=", left, self._sum()))
         elif is_negated:
-            raise SqlError("after a value, NOT must be followed by LIKE, IN or BETWEEN")
+            raise SqlError(
+                "in this position, the keyword NOT must be followed by LIKE, IN or BETWEEN"
+            )
         else:
             return left
         return _negated(found) if is_negated else found
@@ -205,7 +207,7 @@ class _Parser:
     def _text(self) -> str:
         token = self._tokens[self._at]
         if token.kind != "text":
-            raise SqlError(f"a quoted string is missing before {token.text!r}")
+            raise SqlError(f"the SQL filter needs a quoted string before {token.text!r}")
         self._at += 1
         return _unquoted(token.text)
 

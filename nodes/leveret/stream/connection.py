@@ -273,12 +273,18 @@ class StreamConnection(OneChannelConnection[None]):
         _check_reference(request.reference)
         queue = await self._requests.find(request.stream, "write")
         if request.publisher in self.publishers:
-            raise Refused(Code.PRECONDITION_FAILED, "the publisher's id is in use")
+            raise Refused(
+                Code.PRECONDITION_FAILED, "another publisher on this connection already has this id"
+            )
         if request.reference and any(
             (one.reference, one.queue.uid) == (request.reference, queue.uid)
             for one in self.publishers.values()
         ):
-            raise Refused(Code.PRECONDITION_FAILED, "another publisher has the same reference")
+            raise Refused(
+                Code.PRECONDITION_FAILED,
+                "another publisher on this connection already uses this reference for the same "
+                "stream",
+            )
 
         def declare() -> None:
             number = request.publisher
@@ -307,11 +313,17 @@ class StreamConnection(OneChannelConnection[None]):
     async def _subscribe(self, request: frames.Subscribe) -> Then:
         queue = await self._requests.find_replica(request.stream)
         if request.subscription in self.subscriptions:
-            raise Refused(Code.SUBSCRIPTION_ID_IN_USE, "the subscription's id is in use")
+            raise Refused(
+                Code.SUBSCRIPTION_ID_IN_USE,
+                "another subscription on this connection already has this id",
+            )
         properties, partition = request.properties, None
         if is_set(properties, "single-active-consumer"):
             if not properties.get("name"):
-                raise Refused(Code.PRECONDITION_FAILED, "a single active consumer needs a name")
+                raise Refused(
+                    Code.PRECONDITION_FAILED,
+                    "a subscription with 'single-active-consumer' also needs the property 'name'",
+                )
             _check_reference(properties["name"])
             partition = 0
             if "super-stream" in properties:

@@ -205,10 +205,11 @@ def _check_name(name: str) -> None:
     if not 0 < len(name.encode()) <= NAME_BYTES_MAX or name.startswith(RESERVED):
         raise Refused(
             Code.PRECONDITION_FAILED,
-            f"a name must have 1 to {NAME_BYTES_MAX} bytes, and must not start with '{RESERVED}'",
+            f"a stream's name must have 1 to {NAME_BYTES_MAX} bytes, and must not start with "
+            f"'{RESERVED}'",
         )
     if "\n" in name or "\r" in name:
-        raise Refused(Code.PRECONDITION_FAILED, "a name must not contain a line break")
+        raise Refused(Code.PRECONDITION_FAILED, "a stream's name must not contain a line break")
 
 
 def _check_super_stream(name: str, partitions: Sequence[str], keys: Sequence[str]) -> None:

@@ -316,7 +316,7 @@ def test_old_code_does_not_continue_a_run_that_has_chosen_the_new_code():
     run = Run(new)
     run.signal("go")
 
-    with pytest.raises(Mismatch, match=r"doesn't call flow.version\('nap'\)"):
+    with pytest.raises(Mismatch, match=r"contains a call of flow.version\('nap'\)"):
         Run(old, run.stored)
 
 
@@ -364,5 +364,9 @@ def test_a_nursery_that_is_misused_says_what_to_do(wrong):
                 nursery.start_soon(flow.restart)
         nursery.start_soon(flow.sleep, 1)
 
-    expected = {"function": "start_soon(flow.call", "closed": "is closed", "restart": "leave it"}
+    expected = {
+        "function": "start_soon(flow.call",
+        "closed": "is closed",
+        "restart": "call it after",
+    }
     assert expected[wrong] in repr(Run(main).outcome.error)

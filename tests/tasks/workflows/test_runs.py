@@ -446,7 +446,7 @@ async def test_a_wait_that_the_broker_cannot_keep_fails(app, leveret_worker, aut
         await flow.sleep(4000 * DAY)
 
     async with leveret_worker(app):
-        with pytest.raises(ValueError, match="a workflow can wait for 0 to"):
+        with pytest.raises(ValueError, match="a workflow's waiting time must be 0 to"):
             await (await long.send())
 
 
@@ -456,5 +456,5 @@ def test_arguments_that_do_not_fit_are_refused_where_the_run_is_started(order):
 
 
 def test_a_workflow_must_be_an_async_def(app):
-    with pytest.raises(TypeError, match="must be an async def"):
+    with pytest.raises(TypeError, match="must be defined with `async def`"):
         app.workflow(print)

@@ -121,8 +121,8 @@ def _search_messages(
     changes = (move_to is not None) + requeue + asked["delete"]
     if changes > 1 or (changes and not queues):
         raise click.UsageError(
-            "to change the matching messages, give only one of --move-to, --requeue and --delete, "
-            "and a QUEUE"
+            "to change the matching messages, give a QUEUE and exactly one of these options: "
+            "--move-to, --requeue, --delete"
         )
     if not queues:
         listed = target.do(list_queues, vhost=asked["vhost"])

@@ -27,7 +27,7 @@ class Definition:
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         if not inspect.iscoroutinefunction(function):
-            raise TypeError(f"workflow {name} must be an async def")
+            raise TypeError(f"workflow {name} must be defined with `async def`")
         if "/" in name:
             raise ValueError(f"the name of a workflow must not contain a slash: {name!r}")
         self.function = function
@@ -125,7 +125,7 @@ class Flow:
         The function must only read the run's variables.
         """
         if inspect.iscoroutinefunction(function):
-            raise TypeError("a query must be a plain def, because it can't do steps")
+            raise TypeError("a query can't run steps, so define it with `def`, not `async def`")
         self._replay.queries[function.__name__] = function
         return function
 
@@ -142,10 +142,13 @@ class Flow:
         The run keeps its ID and its unread signals.
         """
         if self._scheduler.branch.place or self._scheduler.has_branches:
-            raise RuntimeError("flow.restart can't be used inside a nursery: leave it first")
+            raise RuntimeError(
+                "flow.restart can't be used inside a nursery: call it after the nursery's `async "
+                "with` block"
+            )
         self._workflow.check(args, kwargs)
         await self._step("restart", "restart", call=partial(self._workflow, *args, **kwargs))
-        raise AssertionError("a restart has no result")
+        raise AssertionError("flow.restart returned, which should never happen; please report this")
 
     def open_nursery(self) -> Nursery:
         """Do steps side by side: `async with flow.open_nursery() as nursery`, as with trio."""
@@ -175,5 +178,7 @@ def _name_of(function: Callable[..., object]) -> str:
 
 def _checked(seconds: float) -> float:
     if not 0 <= seconds <= WAIT_MAX_S:
-        raise ValueError(f"a workflow can wait for 0 to {WAIT_MAX_S} seconds, not {seconds}")
+        raise ValueError(
+            f"a workflow's waiting time must be 0 to {WAIT_MAX_S} seconds, not {seconds}"
+        )
     return seconds

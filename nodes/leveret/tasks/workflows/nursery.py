@@ -28,12 +28,12 @@ class Nursery:
     def start_soon(self, function: Callable[..., Awaitable[Any]], /, *args: Any) -> None:
         """Begin a branch: an `async def`, most often `flow.call`."""
         if self._is_closed:
-            raise RuntimeError("this nursery is closed: use it only inside its `async with`")
+            raise RuntimeError("this nursery is closed: use it only inside its `async with` block")
         coroutine = function(*args) if inspect.iscoroutinefunction(function) else None
         if coroutine is None:
             raise TypeError(
-                f"start_soon takes an async def, not {function!r}: to run a task or a function, "
-                "write start_soon(flow.call, function, …)"
+                f"start_soon takes an async function, not {function!r}: to run a task or a "
+                "function, write start_soon(flow.call, function, …)"
             )
         self._count += 1
         branch = Branch(f"{self._place}.{self._count}", coroutine, self._ended)
@@ -63,7 +63,7 @@ class Nursery:
         self._is_closed = True
         failures = [one for one in self._errors if not isinstance(one, Cancelled)]
         if failures:
-            raise ExceptionGroup("branches of the workflow failed", failures)
+            raise ExceptionGroup("one or more branches of the workflow failed", failures)
         if self._errors or self._join.is_cancelled:
             raise Cancelled(CANCELLED)
 

@@ -93,13 +93,16 @@ class Replay:
         elif kind == records.VERSION:
             if record.name not in self._versions and record.step != RETIRED:
                 raise Mismatch(
-                    f"the history has version {record.name!r}, but the code doesn't call "
-                    f"flow.version({record.name!r}) there"
+                    f"the run's history contains a call of flow.version({record.name!r}), but the "
+                    "current code doesn't make this call at the same point"
                 )
         elif (step := scheduler.find(record.place, record.name)) is None:
             return
         elif kind == records.CLOSED:
-            raise Mismatch(f"the history has closed step {step.place}, but the code still waits")
+            raise Mismatch(
+                f"the run's history says that step {step.place} has ended, but the current code "
+                "is still waiting for this step"
+            )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None
             scheduler.settle(step, Error(value) if kind == records.FAILED else Value(value))

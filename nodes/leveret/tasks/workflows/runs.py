@@ -79,7 +79,7 @@ async def _keep_consuming(
             await consume()
         except* ClientError as errors:
             why = errors.exceptions[0]
-            log.warning("could not consume queue %s; trying again: %s", queue.name, why)
+            log.warning("could not consume from queue %s; trying again: %s", queue.name, why)
             link.forget(queue)
             await trio.sleep(AGAIN_S)
 
@@ -133,7 +133,10 @@ class Runs:
         record = wakeup.record
         run, early_ms = record.run, record.due_ms - messages.now_ms()
         if not run.startswith(f"{self.queue.name}/") or len(run.encode()) > records.NAME_BYTES_MAX:
-            log.warning("dropped a message from %s, because it names no run", self.queue.name)
+            log.warning(
+                "dropped a message from queue %s, because the message does not name a workflow run",
+                self.queue.name,
+            )
             self._nursery.start_soon(wakeup.ack)
         elif record.kind == records.TIMER and early_ms > 0:  # the broker's clock is ahead
             self._nursery.start_soon(self._postpone, wakeup, early_ms)
@@ -151,11 +154,11 @@ class Runs:
             try:
                 await self._activate(run, wakeups)
             except ClientError as error:
-                log.warning("could not continue run %s; trying again: %s", run, error)
+                log.warning("could not continue the workflow run %s; trying again: %s", run, error)
                 await trio.sleep(AGAIN_S)
                 await self._make_room(wakeups)
             except Exception:
-                log.exception("an unexpected error stopped run %s; trying again", run)
+                log.exception("an unexpected error stopped the workflow run %s; trying again", run)
                 await self._settle(wakeups, list(wakeups), lambda _: int(AGAIN_MAX_S * 1000))
             # After a reconnect, the broker delivers them again.
             wakeups[:] = [wakeup for wakeup in wakeups if not wakeup.message.is_stale]
@@ -223,7 +226,7 @@ class Runs:
                     self._link, messages.to_workers(wakeup.record, wakeup.record.run, after_ms)
                 )
             except ClientError as error:
-                log.warning("could not postpone run %s: %s", wakeup.record.run, error)
+                log.warning("could not postpone the workflow run %s: %s", wakeup.record.run, error)
                 await trio.sleep(AGAIN_S)
             else:
                 await wakeup.ack()

@@ -195,7 +195,7 @@ class Scheduler:
             RuntimeError: the caller is not the code of the run.
         """
         if self.current is None:
-            raise RuntimeError("flow can be used only in the workflow's own function")
+            raise RuntimeError("the `flow` object can be used only inside its workflow's function")
         return self.current
 
     @property

@@ -47,7 +47,7 @@ class Workflow(Definition, Generic[P, T]):
     ) -> None:
         super().__init__(function, name)
         if keep is not None and not 0 <= keep <= WAIT_MAX_S:
-            raise ValueError(f"keep must be 0 to {WAIT_MAX_S} seconds, not {keep}")
+            raise ValueError(f"the option 'keep' must be 0 to {WAIT_MAX_S} seconds, not {keep}")
         self.app = app
         self.sources: list[Source] = []
         self._keep = keep
@@ -210,7 +210,7 @@ class Run(Generic[T]):
 
     def _record(self, kind: str, name: str = "", value: object = None) -> Record:
         if not isinstance(name, str):
-            raise TypeError(f"the name of a signal or a query must be a text, not {name!r}")
+            raise TypeError(f"the name of a signal or a query must be a string, not {name!r}")
         return messages.with_value(
             Record(kind, new_id(), name=name), value, self._app.conf.task_serializer
         )
@@ -231,7 +231,10 @@ class Run(Generic[T]):
     def _answer_to(self, record: Record) -> AsyncResult[Any]:
         record.reply_to = self._app.reply_to()
         if record.reply_to is None:
-            raise ImproperlyConfigured("this app gets no answers: create it with backend='rpc://'")
+            raise ImproperlyConfigured(
+                "this app cannot receive answers from workflows: create the app with "
+                "backend='rpc://'"
+            )
         answer: AsyncResult[Any] = self._app.AsyncResult(record.id)
         return answer
 

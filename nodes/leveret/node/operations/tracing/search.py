@@ -82,7 +82,8 @@ async def search_messages(
         raise _refused("write a header or a field as NAME or NAME=VALUE")
     if not 0 <= count <= PEEK_MAX or after < 0:
         raise _refused(
-            f"count must be 0 to {PEEK_MAX}, and the parameter 'after' must not be negative"
+            f"the parameter 'count' must be 0 to {PEEK_MAX}, and the parameter 'after' must not "
+            "be negative"
         )
     if delete and destination is not None:
         raise _refused("either move the messages or delete them, not both")
@@ -101,7 +102,7 @@ async def search_messages(
         since_ms=None if newer_s is None else now_ms - int(newer_s * 1000),
     )
     if criteria == Criteria():
-        raise _refused("give a text, a header, a field, an age or a size to search for")
+        raise _refused("a search needs at least one criterion: text, header, field, age or size")
     source = await find_queue(parts, vhost, queue)
     target = None if destination is None else await find_queue(parts, vhost, destination)
     try:

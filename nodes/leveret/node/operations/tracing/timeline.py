@@ -132,7 +132,7 @@ def _spellings(value: str) -> list[str]:
     bare = value.strip("\ufeff \t\r\n\xa0").strip("\"'`<>[]")
     if not bare or len(value) > ID_MAX:
         raise ControlError(
-            "refused", f"the ID or header value to search for must have 1 to {ID_MAX} characters"
+            "refused", f"the message ID or header value must have 1 to {ID_MAX} characters"
         )
     return sorted({value, bare, bare.lower() if _UUID.fullmatch(bare) else bare})
 

@@ -125,7 +125,7 @@ async def list_runs(
     if state not in {"", *STATES}:
         raise ControlError("refused", f'there is no state "{state}": use {", ".join(STATES)}')
     if count < 0:
-        raise ControlError("refused", f"count must not be negative, not {count}")
+        raise ControlError("refused", f"count must be 0 or more, not {count}")
     wanted = {records.IS_RUNNING, records.IS_PAUSED} if state == OPEN else {state.upper()}
     model = await fresh_with(parts, vhost=vhost)
     found: list[tuple[Queue, RunListed]] = []

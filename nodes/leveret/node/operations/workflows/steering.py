@@ -151,11 +151,17 @@ async def retry_run(
     queue = await find_run(parts, vhost, workflow, run)
     history = await history_of(parts, queue)
     if history.state not in {records.FAILURE, records.IS_PAUSED}:
-        raise ControlError("refused", f'run "{run}" has not failed, and is not paused')
+        raise ControlError(
+            "refused", f'run "{run}" cannot be retried, because it is neither failed nor paused'
+        )
     failed = [place for place, one in history.outcomes.items() if one.kind == records.FAILED]
     place = (step or "").strip() or (failed[-1] if failed else "")
     if place not in history.steps:
-        problem = f'has no step "{place}"' if place else "has no step that failed, so name a step"
+        problem = (
+            f'has no step "{place}"'
+            if place
+            else "has no failed step; name the step that you want to retry"
+        )
         remedy = "see `leveret ctl show_run`"
         raise ControlError("refused", f'run "{run}" {problem}', remedy=remedy)
     await _publish(parts, queue, Record(records.RETRY, place=place, epoch=history.epoch))
@@ -181,13 +187,17 @@ async def _open_run(parts: NodeParts, vhost: str, workflow: str, run: str) -> Qu
 
 def _request(kind: str, name: str, value: str) -> Record:
     if not 0 < len(name) <= NAME_MAX:
-        raise ControlError("refused", f"the name must have 1 to {NAME_MAX} characters")
+        raise ControlError(
+            "refused", f"the name of a signal, update or query must have 1 to {NAME_MAX} characters"
+        )
     try:
         body = value.removeprefix("\ufeff").strip().encode()
         msgspec.json.decode(body)
     except (ValueError, RecursionError) as error:
         remedy = "a text needs double quotes, for example '\"yes\"'"
-        raise ControlError("refused", f"this is not JSON: {error}", remedy=remedy) from None
+        raise ControlError(
+            "refused", f"the given value is not valid JSON: {error}", remedy=remedy
+        ) from None
     return Record(kind, name=name, content_type="application/json", body=body)
 
 
@@ -206,7 +216,8 @@ async def _ask(parts: NodeParts, queue: Queue, request: Record) -> Answer:
             await trio.sleep(LOOK_S)
     raise ControlError(
         "timeout",
-        f"the run did not answer within {ANSWER_WITHIN_S:g} s, but it may still get the message",
+        f"the workflow run did not answer within {ANSWER_WITHIN_S:g} s, but it may still handle "
+        "your request later",
         remedy="check that a worker is running: `leveret ctl list_workflows`",
     )
 
@@ -218,7 +229,9 @@ def _answer_in(record: Record) -> Answer:
         return Answer(msgspec.json.decode(record.body)["result"])
     except (ValueError, RecursionError, LookupError, TypeError):
         problem = f"the answer is not JSON, or has more than {SHOWN_BYTES} bytes"
-        raise ControlError("refused", problem, remedy="ask from Python instead") from None
+        raise ControlError(
+            "refused", problem, remedy="send the request from a Python program instead"
+        ) from None
 
 
 class _Home(Actor[object]):
@@ -235,7 +248,11 @@ class _Home(Actor[object]):
 async def _publish(parts: NodeParts, queue: Queue, record: Record) -> None:
     """Store a record in a history, and wake its run."""
     if parts.alarms.reason is not None:
-        raise ControlError("unavailable", f"an alarm blocks all publishers: {parts.alarms.reason}")
+        raise ControlError(
+            "unavailable",
+            "the request cannot be sent, because an alarm is blocking all publishers: "
+            f"{parts.alarms.reason}",
+        )
     record.id = parts.random_bytes(16).hex()
     wakeups = records.wakeups(records.split(queue.name)[0])
     header = record.properties(parts.directory.now_ms(), run=queue.name).encode(len(record.body))
@@ -256,4 +273,7 @@ async def _publish(parts: NodeParts, queue: Queue, record: Record) -> None:
             run.lose()
         await is_back.wait()
     if run.refused or run.is_dropped:
-        raise ControlError("unavailable", "the run's queues did not take the message; try again")
+        raise ControlError(
+            "unavailable",
+            "the broker could not store your request for this workflow run; try again",
+        )
