@@ -8,6 +8,7 @@ from urllib.parse import quote
 import pytest
 from trio.testing import MockClock
 
+from leveret.cli.local import nodes as local
 from leveret.client import Misuse, SuperStream, connect
 from leveret.node.configuration.sections import StreamSection
 from leveret.stream import frames
@@ -191,3 +192,9 @@ def test_processes_of_one_machine_get_ports_of_their_own() -> None:
 
     ports = [at.port for one in all_of_them for at in (*one.listen, *one.tls_listen)]
     assert [5552, 5551, 5553, 5550, 5554, 5549] == ports
+
+
+def test_nodes_of_a_local_cluster_get_ports_of_their_own(monkeypatch) -> None:
+    monkeypatch.setenv("LEVERET_STREAM_LISTEN", "127.0.0.1:5552")
+
+    assert ["--set=stream.listen=127.0.0.1:5554"] == local._stream_settings(3)
