@@ -544,7 +544,7 @@ class GroupResult(ResultSet[T]):
 
     def save(self, backend: Any = None) -> None:
         """Have the broker keep which results it has, for `restore` by any process."""
-        (backend or self.backend).save_group(self.id, self)
+        (backend or self.app.broker_backend).save_group(self.id, self)
 
     @classmethod
     def restore(
@@ -556,12 +556,13 @@ class GroupResult(ResultSet[T]):
         """Return the group that was saved under that id; None if there is none."""
         if isinstance(backend, endpoint.Endpoint):
             backend, app = None, backend
-        found: GroupResult[Any] | None = (backend or _app_of(cls, app).backend).restore_group(id)
+        store = backend or _app_of(cls, app).broker_backend
+        found: GroupResult[Any] | None = store.restore_group(id)
         return found
 
     def delete(self, backend: Any = None) -> None:
         """Undo `save`."""
-        (backend or self.backend).delete_group(self.id)
+        (backend or self.app.broker_backend).delete_group(self.id)
 
     def as_tuple(self) -> tuple[Any, list[Any]]:
         """Return it as plain values: itself, the one before, the members."""

@@ -289,9 +289,14 @@ class App(Producer):
         return SimpleNamespace(acquire=lambda *_, **__: self.connection())
 
     @cached_property
+    def broker_backend(self) -> Backend:
+        """The results in the broker, even if a subclass has replaced `backend`."""
+        return Backend(self)
+
+    @cached_property
     def backend(self) -> Backend:
         """Results by the methods of Celery's backends."""
-        return Backend(self)
+        return self.broker_backend
 
     @property
     def amqp(self) -> SimpleNamespace:
