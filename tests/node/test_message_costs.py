@@ -16,9 +16,9 @@ STEADY = Load(200, window=1_000, rate=1_000)
     [
         (3, ALONE, 3.8, 10.3, 25.5, 1_075),
         (3, STEADY, 1.05, 2.8, 8.8, 430),
-        (3, BATCHES, 0.2, 0.5, 1.2, 66),
+        (3, BATCHES, 0.2, 0.5, 1.2, 59),
         (1, ALONE, 1.2, 2.2, 5.6, 358),
-        (1, BATCHES, 0.1, 0.1, 0.5, 32),
+        (1, BATCHES, 0.1, 0.1, 0.5, 19),
     ],
     ids=["three-alone", "three-steady", "three-batches", "one-alone", "one-batches"],
 )
