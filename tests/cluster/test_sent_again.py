@@ -154,7 +154,9 @@ def send_through(
         url = cluster.url(leader + at + turn)
         sender.connect(url)
         sender.publish(WINDOW)
-        sender.read_confirms(sender.confirmed + 300)
+        known = sender.confirmed + 300
+        sender.read_confirms(known)
+        sender.confirmed = known  # one confirm may cover many more, even all of them
         # Further ones are committed, whose confirms are not read.
         wait_for_depth(url, queue, sender.first + sender.confirmed + 200)
         if turn == 0:

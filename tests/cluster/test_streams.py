@@ -27,12 +27,8 @@ class Reader(Consumer):
 
     def _begin(self, channel: Channel) -> None:
         channel.basic_qos(prefetch_count=self._prefetch)
-        channel.basic_consume(
-            self._queue,
-            self._delivered,
-            arguments={"x-stream-offset": self.offset},
-            callback=self._consuming,
-        )
+        arguments = {"x-stream-offset": self.offset}
+        channel.basic_consume(self._queue, self._delivered, arguments=arguments)
 
     def _delivered(
         self,
