@@ -155,9 +155,8 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
     machine = "unknown processor" if processor is None else processor[1].strip()
     about = (
         f"Measured with `make bench` on {time.strftime('%Y-%m-%d')}, on an {machine} with "
-        f"{os.cpu_count()} cores. Leveret and RabbitMQ ran at the same time, but only one of them "
-        f"got messages at a time: each load went to one broker for {seconds:g} s, and then to the "
-        "other.\n"
+        f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. For "
+        f"each row, the clients used Leveret for {seconds:g} s, and then RabbitMQ for as long.\n"
         "There was one producer, and one consumer with a prefetch of 200. Unless the column "
         '"Load" says otherwise, messages had 1 KiB, were persistent, and were confirmed and '
         "acknowledged.\n"

@@ -334,8 +334,8 @@ class Member:
     def _take_back(self) -> None:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
-            "queues with `x-durability: written` may have lost confirmed messages on a majority "
-            "of the nodes; this node is resending the messages that its own clients published",
+            "queues with `x-durability: written` may have lost their newest messages, because "
+            "several nodes failed at once; this node is resending its own clients' messages",
             extra={"group": self.number},
         )
         self.log.begin_again()
