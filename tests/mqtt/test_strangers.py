@@ -74,7 +74,7 @@ async def test_what_is_said_right_before_leaving_counts(
     [
         (
             Properties(expiration="60000", timestamp=1_734_780_000_000),
-            {Property.MESSAGE_EXPIRY: 0xFFFFFFFF},
+            {Property.MESSAGE_EXPIRY: 60},  # the timestamp of an AMQP client does not count
         ),
         (Properties(headers={"long": "x" * 66_000, "x-request-id": "7"}), None),
     ],
