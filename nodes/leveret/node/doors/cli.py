@@ -12,6 +12,7 @@ import click
 import msgspec
 
 from leveret.node.operations.operation import Operation, Option, Secret, Variant, Word, option_of
+from leveret.node.operations.replies import Listed
 
 
 class Terminal(Protocol):
@@ -25,6 +26,9 @@ class Terminal(Protocol):
 
     def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
         """Print these columns of a list."""
+
+    def warn_of(self, silent: Sequence[str], so: str) -> None:
+        """Warn that these nodes didn't answer, if there are any."""
 
 
 Connect = Callable[[Callable[..., None]], Callable[..., None]]
@@ -47,7 +51,10 @@ def _command(operation: Operation[..., Any], variant: Variant, connect: Connect)
     @connect
     def run(*, target: Terminal, columns: tuple[str, ...] = (), **arguments: object) -> None:
         reply = target.do(operation, **arguments, **variant.fixed)
-        if operation.columns:
+        if operation.columns and isinstance(reply, Listed):
+            target.show(reply.rows, columns or operation.columns)
+            target.warn_of(reply.silent, "the list may be incomplete")
+        elif operation.columns:
             target.show(reply, columns or operation.columns)
         elif callable(variant.said):
             target.say(reply, variant.said(reply, arguments))
