@@ -105,7 +105,7 @@ class Client:
         self.protocol = ClientConnection(delivery_type=Delivery)
         self.events: list[Event] = []
         self.socket.sendall(self.protocol.begin())
-        self.expect(spec.ConnectionStart)
+        self.version = self.expect(spec.ConnectionStart).server_properties["version"]
         self.say(
             0,
             spec.ConnectionStartOk(
@@ -257,6 +257,8 @@ def quantile(values: list[float], at: float) -> float:
 
 
 def run(urls: list[str], load: Load, seconds: float, pids: list[int]) -> Measured:
+    asking = Client(urls[0])
+    asking.socket.close()
     until = time.time() + seconds + 1
     ours, theirs = multiprocessing.Pipe()
     ours_too, theirs_too = multiprocessing.Pipe()
@@ -284,6 +286,7 @@ def run(urls: list[str], load: Load, seconds: float, pids: list[int]) -> Measure
         cpu_us=cpu / sent * 1e6,
         confirm_ms=(quantile(confirm_s, 0.5), quantile(confirm_s, 0.99)),
         delivery_ms=(quantile(deliver_s, 0.5), quantile(deliver_s, 0.99)),
+        version=asking.version,
     )
 
 

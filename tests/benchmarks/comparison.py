@@ -60,6 +60,8 @@ class Measured(NamedTuple):
     cpu_us: float
     confirm_ms: tuple[float, float]
     delivery_ms: tuple[float, float]
+    version: str = ""
+    """What the broker tells its clients."""
 
 
 class Row(NamedTuple):
@@ -153,8 +155,10 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
     """Put table and plot in the place of the page's section, and leave its other ones."""
     processor = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     machine = "unknown processor" if processor is None else processor[1].strip()
+    other = rows[0].figures.get(RABBITMQ)
+    beside = f" beside {RABBITMQ} {other.version}" if other and other.version else ""
     about = (
-        f"Measured with `make bench` on {time.strftime('%Y-%m-%d')}, on an {machine} with "
+        f"Measured with `make bench`{beside} on {time.strftime('%Y-%m-%d')}, on an {machine} with "
         f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. For "
         f"each row, the clients used Leveret for {seconds:g} s, and then RabbitMQ for as long.\n"
         "There was one producer, and one consumer with a prefetch of 200. Unless the column "
