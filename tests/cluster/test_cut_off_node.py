@@ -38,9 +38,9 @@ def cut_off(cluster: Cluster, place: int) -> Iterator[None]:
             other.signal(signal.SIGCONT)
 
 
-def declare(url: str, queue: str) -> None:
+def declare(url: str, queue: str) -> int:
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
-        connection.channel().queue_declare(queue, durable=True)
+        return connection.channel().queue_declare(queue, durable=True).method.message_count
 
 
 def connect_wire(url: str, *, timeout_s: float) -> Wire:
@@ -96,12 +96,13 @@ def test_a_cut_off_node_blocks_its_publishers_and_confirms_all_once_when_it_is_b
     publisher.finish()
     late.wait_all(within_s=15)
     assert [] == publisher.nacked + late.nacked
+    assert publisher.next + 50 == declare(cluster.url(place + 1), name)
     consumer = consume(cluster.url(place + 1), name)
     consumer.wait_distinct(publisher.next + 50)
     consumer.close()
-    assert len(consumer.distinct) == len(consumer.deliveries)
+    # The node may get its leadership back meanwhile. Then some messages come again, marked.
     near = [delivery for delivery in consumer.deliveries if delivery[0] < FAR]
     verdict = judge(publisher.next, publisher.confirmed, near)
     assert verdict.is_clean, verdict
-    assert list(range(publisher.next)) == [number for number, _ in near]
+    assert list(range(publisher.next)) == list(dict.fromkeys(number for number, _ in near))
     assert set(range(FAR, FAR + 50)) <= consumer.distinct
