@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from chaos.simulation.world import World
 
 OLD_FORMATS: Final = range(2, NEWEST_FORMAT)
-"""What older programs know. The one of format 1 isn't simulated."""
+"""The newest format of each older program. The simulator has no program with format 1."""
 LOOK_S: Final = 0.05
 
 

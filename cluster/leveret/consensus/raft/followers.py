@@ -105,7 +105,7 @@ class Follower:
         return commit_index != self.commit_index < self.awaits_index
 
     def hears_early(self, index: int) -> bool:
-        """Return whether somebody there waits for early entries up to `index`; they are told."""
+        """Return whether to send it `ApplyEarly` for `index`; if so, count that as sent."""
         if max(self.early_index, self.commit_index) >= min(index, self.awaits_index):
             return False
         self.early_index = index
