@@ -79,7 +79,7 @@ An environment variable overrides the TOML file, and an option overrides both.
   option `--config` or the variable `LEVERET_CONFIG`.
 - Each setting has an environment variable: `{environment_name("amqp.listen")}` sets `amqp.listen`.
   If a value is a list, separate its items with commas.
-- The option for every setting is `--set`, for example `--set amqp.heartbeat_s=30s`.
+- On the command line, use the option `--set`, for example `--set amqp.heartbeat_s=30s`.
 
 A size is a number of bytes, or a text such as `"64MiB"` or `"50MB"`. `"64M"` means `"64MiB"`.
 A duration is a number of seconds, or a text such as `"10s"`, `"500ms"` or `"5min"`.

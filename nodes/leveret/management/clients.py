@@ -32,7 +32,7 @@ CLOSED_BY_USER: Final = "Closed via management plugin"
     "GET /api/connections/username/{user}",
 )
 async def show_connections(call: Call, vhost: str | None = None) -> object:
-    """List the client connections of all nodes."""
+    """List client connections, from all nodes of the cluster."""
     _check_user(call, "monitoring")
     rows = await _clients(call, vhost=vhost)
     return Rows(rows, _connection, lambda one: one.connection.name)
@@ -64,7 +64,7 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
 async def close_connections(call: Call, name: str | None = None) -> None:
-    """Close a connection, or all connections of a user.
+    """Close the connection NAME. If the path names a user, close all connections of this user.
 
     To tell the clients why, set the header `x-reason`.
     """

@@ -78,7 +78,7 @@ def _uploaded(kind: str, octets: bytes) -> bytes:
 async def list_parameters(
     call: Call, component: str = COMPONENT, vhost: str | None = None
 ) -> object:
-    """List runtime parameters. The only component is `processor`."""
+    """List runtime parameters, which define processors. COMPONENT is always `processor`."""
     rows = await _processors(call, vhost) if component == COMPONENT else []
     return Rows(rows, _parameter)
 

@@ -79,7 +79,7 @@ async def put_exchange(
 
 @route("DELETE /api/exchanges/{vhost}/{exchange}")
 async def delete_exchange(call: Call, vhost: str, exchange: str) -> None:
-    """Delete an exchange. With `if-unused=true`, an exchange that has bindings isn't deleted."""
+    """Delete an exchange. With `if-unused=true`, the call fails if the exchange has bindings."""
     await _find_exchange(call, vhost, exchange)
     async with channel(call, vhost) as opened:
         await opened.delete_exchange(exchange, if_unused=call.query.get("if-unused") == "true")
@@ -166,7 +166,10 @@ async def show_bindings_to_queue(call: Call, vhost: str, queue: str) -> object:
 
 @route(f"GET {BETWEEN}")
 async def show_bindings_between(call: Call, vhost: str) -> object:
-    """List the bindings between an exchange and a queue (`q`) or another exchange (`e`)."""
+    """List the bindings from the exchange SOURCE to DESTINATION.
+
+    KIND is `q` if DESTINATION is a queue, and `e` if it is an exchange.
+    """
     return await _bindings(call, vhost, **_ends(call))
 
 

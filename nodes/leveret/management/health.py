@@ -123,7 +123,7 @@ async def check_connections(call: Call) -> object:
 
 @route(f"{CHECKS}/node-is-quorum-critical")
 async def check_quorum(call: Call) -> object:
-    """Check that every queue would keep a majority of its replicas if this node stopped."""
+    """Check that you can stop this node: every queue must keep a majority of its replicas."""
     critical = (await call.ask(health)).critical_groups
     if not critical:
         return OK
@@ -159,7 +159,7 @@ async def check_protocols(call: Call, protocols: str) -> object:
 
 @route(f"{CHECKS}/certificate-expiration/{{within}}/{{unit}}")
 async def check_certificate(call: Call, within: str, unit: str) -> object:
-    """Check that the node's TLS certificate is valid for the given time, such as `1/months`."""
+    """Check that the node's TLS certificate won't expire within a period such as `1/months`."""
     days = DAYS.get(unit.lower())
     if days is None or not within.isdecimal():
         raise bad_request(

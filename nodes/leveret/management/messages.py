@@ -87,7 +87,7 @@ async def get_messages(
     requeue: bool = True,
     truncate: int | None = None,
 ) -> list[Shown]:
-    """Get messages, and then remove them from the queue or put them back."""
+    """Get messages from a queue. `ackmode` says whether they are removed or put back."""
     if not 0 <= count <= GET_MAX:
         raise bad_request(f"count must be 0 to {GET_MAX}, not {count}")
     # `requeue` is how it was said before RabbitMQ 3.7.

@@ -145,7 +145,8 @@ class History:
 async def show_history(call: Call) -> Shown:
     """Show message statistics for the last 15 minutes.
 
-    The four columns count the messages that are queued, published, delivered and acknowledged.
+    The lists `published`, `delivered`, `acknowledged`, `ready` and `unacknowledged` have one value
+    for each time in `times_ms`.
     """
     return await call.kept(History).show(call)
 

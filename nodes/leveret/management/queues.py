@@ -129,9 +129,9 @@ async def show_queue_past(call: Call, vhost: str, queue: str) -> Shown:
 
 @route("GET /api/dead-letters", "GET /api/dead-letters/{vhost}")
 async def show_graves(call: Call, vhost: str | None = None) -> list[Shown]:
-    """List the queues that contain dead letters, starting with the longest queue.
+    """List the queues that contain dead letters, longest first.
 
-    The field `dead_letters_of` lists the queues that the dead letters come from.
+    The field `dead_letters_of` names the queues that the messages came from.
     """
     graves = await call.ask(list_graves, vhost=vhost)
     sources = {(grave.vhost, grave.queue): grave.sources for grave in graves}
@@ -186,9 +186,9 @@ async def put_queue(
     exclusive: bool = False,
     arguments: dict[str, Any] = EMPTY,
 ) -> Response:
-    """Declare a queue, which is transient unless you set `"durable": true`.
+    """Declare a queue. The queue is transient unless you set `"durable": true`.
 
-    Exclusive queues are refused.
+    If you set `"exclusive": true`, the call fails.
     """
     if exclusive:
         raise bad_request(
@@ -207,8 +207,8 @@ async def put_queue(
 async def remove_queue(call: Call, vhost: str, queue: str) -> None:
     """Delete a queue.
 
-    With `if-empty=true`, a queue that has messages isn't deleted. With `if-unused=true`, a queue
-    that has consumers isn't deleted.
+    With `if-empty=true`, the call fails if the queue has ready messages. With `if-unused=true`, the
+    call fails if the queue has consumers.
     """
     seen = await find_queue(call, vhost, queue)
     is_empty, is_unused = (call.query.get(name) == "true" for name in ("if-empty", "if-unused"))

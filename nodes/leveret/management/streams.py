@@ -52,8 +52,9 @@ async def show_stream_consumers(call: Call, vhost: str | None = None) -> object:
 
 @route("GET /api/stream/{vhost}/{queue}/tracking")
 async def show_stream_tracking(call: Call, vhost: str, queue: str) -> Shown:
-    """Show the stored offsets of a stream, and each named publisher's last publishing ID.
+    """Show the offsets that consumers have stored in a stream.
 
+    For each publisher that has a name, the response also contains the last publishing ID.
     To get only the offsets, add `type=offset`. To get only the publishers, add `type=writer`.
     """
     rows = (await call.ask(list_stream_tracking, vhost=vhost, queue=queue)).rows

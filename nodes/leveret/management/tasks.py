@@ -41,9 +41,9 @@ T = TypeVar("T")
 
 @route("GET /api/tasks/{vhost}")
 async def list_tasks(call: Call, vhost: str, state: str = "", text: str = "") -> Shown:
-    """Show the workers, the latest tasks, and the unfinished chords.
+    """Show the task workers, the latest tasks, and the unfinished chords.
 
-    You can filter the tasks by their state, and search their names, arguments and IDs for a text.
+    Use `state` to filter the tasks. Use `text` to search their names, arguments and IDs.
     """
     watch = await call.kept(Watches).state(call, vhost)
     seen, text = watch.state, text.lower()
@@ -96,8 +96,8 @@ async def call_task(
 ) -> Shown:
     """Call a task.
 
-    You can also send the arguments as a string that contains JSON. This keeps browsers from
-    rounding large numbers.
+    JavaScript rounds large numbers. To avoid this, you can send `args` and `kwargs` as strings that
+    contain JSON.
     """
     keeps_results = call.parts.catalog.model.queue(vhost, STREAM) is not None
     request = Request(

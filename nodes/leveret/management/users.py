@@ -153,9 +153,9 @@ async def put_vhost(
     *,
     tracing: bool | None = None,
 ) -> Outcome:
-    """Add or change a virtual host. You get all permissions in a new virtual host.
+    """Add or change a virtual host. If you add one, your user gets all permissions in it.
 
-    Fields that you leave out don't change.
+    If you change one, the fields that you leave out keep their values.
     """
     metadata: dict[str, Any] = {
         "vhost": vhost,

@@ -69,19 +69,19 @@ class NodeSection:
     )
     host: str = TEXT(
         "",
-        "Name of the machine. Set this name if several nodes run on the same machine. The cluster"
-        " can then place the replicas of a queue on different machines.",
+        "Name of the machine. If several nodes share a machine, give them the same `host`. The"
+        " cluster then tries to put the replicas of a queue on different machines.",
         default_text="none; with several `node.processes`, the name of the first process",
     )
     zone: str = TEXT(
         "",
-        "Name of the node's location, such as a room or a data centre. All machines in a zone may"
-        " fail together. If possible, the replicas of a queue are placed in different zones.",
+        "Name of the node's location, such as a room or a data centre. A whole zone can fail at"
+        " once, so the cluster tries to put the replicas of a queue in different zones.",
     )
     cluster_name: str = NAME(
         "leveret",
-        "Name of the cluster, as clients see it. The node refuses links with nodes that have a"
-        " different cluster name.",
+        "Name of the cluster, as clients see it. Two nodes connect to each other only if they have"
+        " the same cluster name.",
     )
     cluster: tuple[Member, ...] = MEMBERS(
         (),
@@ -91,9 +91,8 @@ class NodeSection:
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
-        "To join a cluster, set this to the `peers.listen` address of any member. The node needs"
-        " this address and the token only at its first start. The cluster assigns the node's"
-        " number.",
+        "To join a cluster, set this to the `peers.listen` address of any member. You need `join`"
+        " and `token` only for the node's first start. The cluster chooses the node's `id`.",
     )
     token: bytes = TOKEN(
         b"",
@@ -114,8 +113,8 @@ class NodeSection:
     anonymous_user: str = TEXT(
         "guest",
         "MQTT and STOMP clients that send no credentials are logged in as this user. `guest` can"
-        " only log in from the node's own machine, so set another user if clients on other"
-        " machines need access. If the value is empty, clients without credentials can't log in.",
+        " log in only from the node's own machine. For clients on other machines, choose another"
+        " user. If the value is empty, clients without credentials can't log in.",
     )
     password_hash: str = TEXT(
         "scrypt",
@@ -126,12 +125,12 @@ class NodeSection:
     )
     processes: int = PROCESSES(
         1,
-        "Number of processes that share the node's ports and work. `auto` starts one process per"
-        " CPU, but at least as many processes as at the last start. Each process is a member of"
-        " the cluster. The limits `node.memory_watermark`, `limits.connections`,"
+        "Number of processes that the node runs. They share its ports, and the cluster treats each"
+        " process as a separate member. `auto` starts one process per CPU, but never fewer than"
+        " last time. The limits `node.memory_watermark`, `limits.connections`,"
         " `limits.unauthenticated` and `limits.in_flight_bytes_total` are divided among the"
-        " processes. If you set a smaller number than before, the node doesn't start, and the"
-        " error says what to do.",
+        " processes. If you reduce `processes`, the node refuses to start and tells you what to"
+        " do.",
         within=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
@@ -150,11 +149,9 @@ class NodeSection:
     )
     lost_after_s: float = SECONDS(
         5.0,
-        "Maximum time that another node may be unreachable. After this time, the other node counts"
-        " as lost.",
+        "How long this node waits for an unreachable node before treating it as lost.",
         within=(0.1, 86400),
-        at_limit="The lost node's transient queues are deleted. The consumers of these queues are"
-        " cancelled.",
+        at_limit="The lost node's transient queues are deleted, and their consumers are cancelled.",
     )
     stop_timeout_s: float = SECONDS(
         8.0,
@@ -202,15 +199,15 @@ class AmqpSection:
     )
     tls_login_san_index: int = INTEGER(
         0,
-        "A certificate can have several names of the type `tls_login_san_type`. This index selects"
-        " one name; 0 is the first. If the certificate has no such name, the login is refused.",
+        "Which name to use if a certificate has several names of the type `tls_login_san_type`. The"
+        " first name has index 0. If the certificate has too few names, the login is refused.",
         within=(0, 1000),
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses that the node announces to clients for connections without TLS. Set these"
-        " addresses if the node runs in a container, runs behind a load balancer, or listens on"
-        " all addresses of its machine.",
+        "Addresses that the node announces to clients for connections without TLS. Set this if the"
+        " node runs in a container or behind a load balancer. Also set it if the node listens on"
+        " `0.0.0.0`.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -222,8 +219,8 @@ class AmqpSection:
     heartbeat_s: int = WHOLE_SECONDS(
         60,
         "The heartbeat interval that the node proposes to clients. 0 means no heartbeats. If a"
-        " client is silent for twice this time, the node closes the connection, and the client's"
-        " unacknowledged messages return to their queues.",
+        " client is silent for twice this time, the node closes the connection. Unacknowledged"
+        " messages then return to their queues.",
         within=(0, 65535),
     )
     frame_max: int = SIZE(
@@ -271,7 +268,7 @@ class AmqpSection:
     )
     server_version: str = TEXT(
         "3.13.7",
-        "Value of `version` in the server properties: the RabbitMQ version that Leveret resembles.",
+        "The RabbitMQ version that the node reports to clients in the server property `version`.",
     )
 
 
@@ -291,8 +288,8 @@ class MqttSection:
     )
     session_expiry_max_s: int = WHOLE_SECONDS(
         86400,
-        "The longest time that a session is kept after its client has disconnected. MQTT 3.1.1"
-        " clients can't choose a shorter time. The value must be the same on all nodes.",
+        "How long the node keeps an MQTT session after the client disconnects. Only MQTT 5 clients"
+        " can ask for a shorter time. The value must be the same on all nodes.",
         within=(1, 31_536_000),
         at_limit="The session is deleted with its messages and subscriptions.",
     )
@@ -321,14 +318,14 @@ class StreamSection:
 
     listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol without TLS, usually port 5552. With several processes,"
-        " each process uses the next higher port: 5552, 5553, and so on.",
+        "Addresses for the stream protocol without TLS, usually port 5552. If the node has several"
+        " processes, their ports count up: 5552, 5553, and so on.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set"
-        " in `[amqp]`. With several processes, each process uses the next lower port: 5551, 5550,"
-        " and so on.",
+        "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set in"
+        " `[amqp]`. If the node has several processes, their ports count down: 5551, 5550, and so"
+        " on.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
@@ -363,15 +360,15 @@ class StreamSection:
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessorsSection:
-    """The web services that processors may call."""
+    """Processors transform messages inside the broker, and can call web services to do so."""
 
     web_hosts: tuple[Listed, ...] = HOSTS(
         (),
         "Hosts that processors can send web requests to. Each entry is a host name, a pattern such"
         " as `*.example.com`, an address or a network. If an entry has no port, ports 80 and 443"
-        " are allowed. A host name allows requests only to public IP addresses. To allow a private"
-        " IP address, list the address itself. If a host isn't listed, the processor waits until"
-        " you add the host. The value must be the same on all nodes.",
+        " are allowed. If a name resolves to a private IP address, you must list that address. A"
+        " processor that needs an unlisted host pauses until you add the host. The value must be"
+        " the same on all nodes.",
     )
 
 
@@ -401,18 +398,17 @@ class PeersSection:
 
     listen: Address = ADDRESS(
         Address("127.0.0.1", PEER_PORT),
-        "Address for connections from the other nodes of the cluster. A node that starts a new"
-        " cluster opens this port only if you set the address. While this port is closed, no other"
-        " node can join. Connections from other machines require TLS, with the files in `tls_ca`,"
-        " `tls_certificate` and `tls_key`. If nodes join with a token, these files are created"
-        " automatically.",
+        "Address for connections from the other nodes of the cluster. A node that runs alone keeps"
+        " this port closed by default. To let other nodes join, set the address explicitly. Nodes"
+        " on different machines must use TLS. If they join with a token, Leveret creates the"
+        " certificates. Otherwise, set `tls_ca`, `tls_certificate` and `tls_key`.",
         default_text="this node's address in `node.cluster`, or `127.0.0.1:25672` if"
         " `node.cluster` is empty",
     )
     tls_ca: Path | None = FILE(
         None,
-        "PEM file with the cluster's certificate authority. Don't sign any other certificates with"
-        " this authority.",
+        "PEM file with the cluster's certificate authority. Use this authority only for the"
+        " certificates of the nodes.",
     )
     tls_certificate: Path | None = FILE(None, "PEM file with this node's certificate.")
     tls_key: Path | None = FILE(None, "PEM file with this node's key.")
@@ -424,7 +420,8 @@ class StorageSection:
 
     segment_bytes: int = SIZE(
         64 * MIB,
-        "Size of each journal file. The node frees disk space only by deleting whole files.",
+        "The node appends its data to a series of files of this size. It frees disk space only by"
+        " deleting whole files.",
         within=(64 * KIB, GIB),
         at_limit="The node starts the next file.",
     )
@@ -443,10 +440,9 @@ class StorageSection:
     )
     reserve_bytes: int = SIZE(
         64 * MIB,
-        "Disk space that the node reserves, so that it can still store acknowledgements when the"
-        " disk is full. Without acknowledgements, the node couldn't delete any messages. The"
-        " reserve also stores messages that are already on their way when the disk fills up. 0"
-        " means no reserve.",
+        "Disk space that the node sets aside in case the disk fills up. Before the node can delete"
+        " a message, it must store the acknowledgement, which takes space. The reserve also holds"
+        " messages that were sent just before the disk filled up. A value of 0 means no reserve.",
         within=(0, GIB),
         at_limit="The node stores nothing until the disk has space again.",
     )
@@ -459,28 +455,29 @@ class StorageSection:
     )
     sync_method: str = TEXT(
         "auto",
-        "How the node waits until data is on the disk. `kernel` uses the kernel's AIO, `thread`"
-        " uses a thread, and `auto` chooses the best method that works.",
+        "How the node flushes data to disk. `kernel` uses Linux's asynchronous I/O, and `thread`"
+        " uses a background thread. `auto` picks the best available method.",
         choices=("auto", "kernel", "thread"),
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConsensusSection:
-    """The number of replicas, and the times and limits of the Raft groups."""
+    """How queues are replicated. A Raft group is a set of nodes that store the same queues."""
 
     shards: int = INTEGER(
         8,
-        "Number of Raft groups that store the durable queues. To increase the number, change this"
-        " setting on each node in turn. New queues use the new groups once all nodes have the new"
-        " number.",
+        "Number of Raft groups that store the durable queues. To add groups, raise this value on"
+        " one node after another. Once all nodes have the higher value, new queues can use the"
+        " added groups.",
         within=(1, 64),
     )
     copies: int = INTEGER(
         3,
         "Number of replicas of each queue. Each replica is on a different node. If the cluster has"
-        " fewer nodes than `copies`, each node has a replica of every queue. The catalog has five"
-        " replicas if there are at least five nodes. The value must be the same on all nodes.",
+        " fewer nodes than `copies`, each node has a replica of every queue. With five or more"
+        " nodes, five nodes vote on changes to definitions, such as users and exchanges. The value"
+        " must be the same on all nodes.",
         within=(1, 7),
     )
     replace_after_s: float = SECONDS(
@@ -491,16 +488,16 @@ class ConsensusSection:
     )
     move_bytes_per_s: int = SIZE(
         32 * MIB,
-        "How many bytes per second a node may send when it copies replicas to other nodes. The"
-        " limit prevents this transfer from slowing down clients. 0 means no limit. The limit"
-        " doesn't apply to new data from clients, or to nodes that catch up after a restart.",
+        "How fast a node may copy replicas to other nodes, in bytes per second. The limit keeps the"
+        " copying from slowing down clients. New data from clients is always replicated at full"
+        " speed. A restarted node also catches up at full speed. A value of 0 means no limit.",
         within=(0, None),
-        at_limit="The transfer takes longer.",
+        at_limit="The copying takes longer.",
     )
     heartbeat_s: float = SECONDS(
         0.1,
-        "How often an idle leader sends a heartbeat to the other members. Must be less than half"
-        " of `election_timeout_min_s`.",
+        "How often an idle leader sends a heartbeat to the other nodes of its Raft group. The value"
+        " must be less than half of `election_timeout_min_s`.",
         within=(0.01, 10),
     )
     election_timeout_min_s: float = SECONDS(
@@ -516,19 +513,19 @@ class ConsensusSection:
     )
     quorum_timeout_s: float = SECONDS(
         1.0,
-        "How long a leader waits for answers from a majority of the members.",
+        "How long a leader waits for a majority of its Raft group to answer.",
         within=(0.05, 120),
-        at_limit="The leader steps down, and confirms wait until there is a majority again.",
+        at_limit="The leader steps down. Publishers get no confirms until a majority is back.",
     )
     snapshot_entries: int = INTEGER(
         20_000,
-        "How many entries a group's log can contain after its last snapshot.",
+        "How many entries a Raft group may add to its log between two snapshots of its state.",
         within=(100, None),
         at_limit="The node saves a new snapshot and removes the older log entries.",
     )
     snapshot_bytes: int = SIZE(
         128 * MIB,
-        "How large a group's log can become after its last snapshot.",
+        "How many bytes a Raft group may add to its log between two snapshots of its state.",
         within=(MIB, None),
         at_limit="The node saves a new snapshot and removes the older log entries.",
     )
@@ -536,12 +533,12 @@ class ConsensusSection:
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsSection:
-    """How much clients can use."""
+    """Limits that keep clients from overloading the node."""
 
     connections: int = INTEGER(
         10_000,
-        "Maximum number of client connections. The limit is lower if the process can't open enough"
-        " files.",
+        "Maximum number of client connections. Each connection needs a file descriptor, so the"
+        " system's limit on open files also applies.",
         within=(1, 1_000_000),
         at_limit="A further connection is closed immediately, with a warning in the log.",
     )
@@ -550,10 +547,8 @@ class LimitsSection:
         "Maximum number of connections that haven't logged in yet. The limit covers all client"
         " ports together.",
         within=(1, 1_000_000),
-        at_limit=(
-            "When another client connects, the node closes the oldest connection that hasn't"
-            " logged in. Clients that have logged in aren't affected."
-        ),
+        at_limit="For each new connection, the node closes the oldest one that hasn't logged in."
+        " Clients that have logged in aren't affected.",
     )
     refused_login_delay_s: float = SECONDS(
         1.0,
@@ -563,43 +558,41 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Maximum total size of a connection's messages in flight. A message is in flight from its"
-        " arrival until the cluster has stored it. Open transactions have a separate limit of the"
-        " same size. If a transaction exceeds that limit, its channel is closed.",
+        "How many bytes of messages from one connection may be waiting to be stored. Uncommitted"
+        " transactions are counted separately. If they exceed this size, the node closes the"
+        " channel.",
         within=(64 * KIB, GIB),
         at_limit="The node stops reading from the connection until the cluster has stored some of"
         " these messages. Nothing is lost.",
     )
     consumer_timeout_s: float = SECONDS(
         0.0,
-        "How long a consumer can hold a message without acknowledging it; 0 means forever. To"
-        " override this value, use a policy, or set the argument `x-consumer-timeout` on a"
-        " consumer or queue.",
+        "How long a consumer may take to acknowledge a message. A value of 0 means no limit. To"
+        " override this value, use a policy, or set the argument `x-consumer-timeout` on a consumer"
+        " or queue.",
         within=(0, 1e6),
         at_limit="The message returns to its queue, and the consumer is cancelled.",
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
-        "Maximum total size of all messages in flight on this node. A message is in flight from"
-        " its arrival until the cluster has stored it. Partly received messages have a separate"
-        " limit of the same size. Above that limit, the node receives only one message at a time.",
+        "Like `in_flight_bytes`, but for all connections of this node together. Messages that have"
+        " only partly arrived are counted separately. If they exceed this size, the node receives"
+        " one message at a time.",
         within=(MIB, 64 * GIB),
-        at_limit=(
-            "The node stops reading from publishers until the total has fallen to three quarters"
-            " of the limit. Consumers continue."
-        ),
+        at_limit="The node stops reading from publishers until the total has fallen to three"
+        " quarters of the limit. Consumers keep running.",
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class TracingSection:
-    """What the node records about single messages."""
+    """How the node records what happens to individual messages."""
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Memory for recording what happens to tasks, dead letters and traced messages. This memory"
-        " also holds back-up copies of the events that another node has recorded. 0 turns the"
-        " recording off.",
+        "Memory for recording what happens to tasks, dead letters and traced messages. The node"
+        " also keeps a copy of another node's events here, in case that node fails. A value of 0"
+        " turns recording off.",
         within=(0, 4 * GIB),
         at_limit="The oldest events are dropped.",
     )

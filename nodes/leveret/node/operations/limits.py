@@ -117,7 +117,7 @@ async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -
 async def clear_user_limits(
     parts: NodeParts, user: str, limit: Literal["max-connections", "max-channels", "all"]
 ) -> Outcome:
-    """Remove one or all limits of USER.
+    """Remove a limit of USER, or use `all` to remove both limits.
 
     Examples:
       leveret ctl clear_user_limits till max-channels

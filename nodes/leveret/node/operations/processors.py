@@ -126,7 +126,7 @@ async def clear_processor(parts: NodeParts, vhost: VirtualHost, name: str) -> Ou
     http=("GET /api/processors", "GET /api/processors/{vhost}"),
 )
 async def list_processors(parts: NodeParts, vhost: str | None = None) -> Listed[ProcessorSeen]:
-    """List processors with their nodes and statistics.
+    """List processors, with their statistics and the node that runs each one.
 
     Examples:
       leveret ctl list_processors

@@ -39,7 +39,7 @@ class TopicPermissionSeen(msgspec.Struct, frozen=True, kw_only=True):
 async def set_topic_permissions(
     parts: NodeParts, user: str, vhost: VirtualHost, exchange: str, write: str, read: str
 ) -> Outcome:
-    """Limit which routing keys USER can use with a topic EXCHANGE.
+    """Limit the routing keys that USER may use on the topic exchange EXCHANGE.
 
     WRITE is for publishing, and READ for bindings. Both are regular expressions, in which
     {username} and {vhost} stand for the user and the virtual host. USER also needs normal

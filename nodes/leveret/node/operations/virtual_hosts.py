@@ -125,7 +125,7 @@ async def enable_vhost_deletion_protection(parts: NodeParts, vhost: str) -> Outc
     said='virtual host "{vhost}" can be deleted',
 )
 async def disable_vhost_deletion_protection(parts: NodeParts, vhost: str) -> Outcome:
-    """Allow VHOST to be deleted again.
+    """Turn off the deletion protection of VHOST.
 
     Examples:
       leveret ctl disable_vhost_deletion_protection shop
@@ -135,10 +135,10 @@ async def disable_vhost_deletion_protection(parts: NodeParts, vhost: str) -> Out
 
 @operation(right=ADMINISTRATOR, said="Trace enabled for vhost {vhost}")
 async def trace_on(parts: NodeParts, vhost: VirtualHost) -> Outcome:
-    """Copy all messages of a virtual host to a trace exchange.
+    """Copy all messages of a virtual host to the exchange amq.rabbitmq.trace.
 
-    All messages that are published or delivered also go to the exchange amq.rabbitmq.trace.
-    Bind a queue to it with a routing key such as publish.EXCHANGE, deliver.QUEUE or #. This
+    A message is copied when it is published and when it is delivered. Bind a queue to the
+    exchange with a routing key such as publish.EXCHANGE, deliver.QUEUE or #. Tracing
     makes the broker slower, on all nodes, until you call trace_off.
 
     Examples:
@@ -149,7 +149,7 @@ async def trace_on(parts: NodeParts, vhost: VirtualHost) -> Outcome:
 
 @operation(right=ADMINISTRATOR, said="Trace disabled for vhost {vhost}")
 async def trace_off(parts: NodeParts, vhost: VirtualHost) -> Outcome:
-    """Stop copying messages to the trace exchange.
+    """Stop copying messages to the exchange amq.rabbitmq.trace.
 
     Examples:
       leveret ctl trace_off -p shop

@@ -15,10 +15,10 @@ from .naming import find_group
 async def cluster_survive(
     parts: NodeParts, *, is_agreed: bool, groups: tuple[int, ...] = ()
 ) -> Survivor:
-    """Run this node alone after the cluster has permanently lost its majority.
+    """Let this node continue alone if at least half of the nodes are permanently lost.
 
-    Use this only if half of the nodes or more are lost for good. If more than half still
-    work, remove the lost nodes instead. In a cluster of two nodes, no confirmed message is lost.
+    Don't use this command if more than half of the nodes still work. Remove the lost nodes
+    instead. In a cluster of two nodes, no confirmed message is lost.
     In a larger one, the newest messages may be lost, because only the lost nodes had them.
     Afterwards, restart the node, remove the lost nodes, and let new ones join.
 

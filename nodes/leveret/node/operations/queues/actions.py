@@ -171,7 +171,7 @@ def _check_count(sequences: Sequence[int]) -> None:
 
 @operation(right=OnQueues(queue="read"), http="GET /api/queues/{vhost}/{queue}/origins")
 async def list_origins(parts: NodeParts, vhost: str, queue: str, after: int = 0) -> OriginsSeen:
-    """List the source queues of up to 1,000 dead letters, starting after a sequence number.
+    """Show where the dead letters after sequence number `after` came from. Reads up to 1,000.
 
     To continue, use `last` from the reply as the next `after`.
     """

@@ -66,7 +66,7 @@ async def search_messages(
     after: int = 0,
     until: int | None = None,
 ) -> Found:
-    """Search queues for messages, and optionally move or delete the matches.
+    """Search for messages, and optionally move or delete the ones that match.
 
     A message must meet all criteria. Searching doesn't disturb consumers. Without QUEUE, the
     command searches all queues and streams of the virtual host.

@@ -113,7 +113,7 @@ async def list_runs(
     text: Annotated[str, Option("Only runs whose ID contains this text.")] = "",
     count: Annotated[int, Option("How many runs to list; 0 lists all.")] = REASONS_MAX,
 ) -> list[RunListed]:
-    """List the runs of WORKFLOW, or of all workflows, starting with the latest run.
+    """List the runs of all workflows or only of WORKFLOW, newest first.
 
     A run that is paused or has failed comes with the reason. Open runs are running or paused.
 
@@ -150,7 +150,7 @@ async def list_runs(
 async def show_run(
     parts: NodeParts, vhost: VirtualHost, workflow: str, run: str, count: int = EVENTS_MAX
 ) -> RunSeen:
-    """Show a run's history, what the run is waiting for, and any error with its stack trace.
+    """Show the details of a run: its history, what it is waiting for, and any error's traceback.
 
     Examples:
       leveret ctl show_run shop.order order-7

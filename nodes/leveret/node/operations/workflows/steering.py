@@ -87,7 +87,7 @@ async def update_run(
     name: str,
     payload: Json = None,
 ) -> Answer:
-    """Send the signal NAME to a run, and show the run's answer. PAYLOAD is JSON.
+    """Send the signal NAME to a run, and wait for the run to answer. PAYLOAD is JSON.
 
     Examples:
       leveret ctl update_run shop.cart cart-7 add '"hay"'
@@ -170,7 +170,7 @@ async def retry_run(
 
 @operation(right=WRITERS, http=f"{PLACE}/resume", said="a worker will try run {run} again")
 async def resume_run(parts: NodeParts, vhost: VirtualHost, workflow: str, run: str) -> Sent:
-    """Make a worker try to continue a paused run immediately."""
+    """Ask a worker to resume a paused run now."""
     queue = await _open_run(parts, vhost, workflow, run)
     await _publish(parts, queue, Record(records.RESUME))
     return Sent(workflow, run)
