@@ -163,14 +163,14 @@ async def test_the_dialler_refuses_another_node_than_it_dialled() -> None:
     assert (
         False,
         (
-            "node 2 answers at the address of node 1; check the settings "
+            "expected node 1 at this address, but node 2 answered. Check the settings "
             "node.cluster and peers.listen on both nodes"
         ),
     ) == dialled
     assert (
         True,
         (
-            "node 2 answers at the address of node 1; check the settings "
+            "expected node 1 at this address, but node 2 answered. Check the settings "
             "node.cluster and peers.listen on both nodes"
         ),
     ) == accepted
@@ -256,17 +256,15 @@ def hello_payload(**changes: object) -> dict[str, object]:
         (
             hello_payload(version=3, oldest=2),
             (
-                "the two nodes cannot communicate, because one supports protocol versions 2 "
-                "to 3, and the other supports versions 1 to 1; "
-                "upgrade Leveret on the older node"
+                "the two nodes have no protocol version in common. One supports versions 2 "
+                "to 3, and the other 1 to 1. Upgrade Leveret on the older node"
             ),
         ),
         (
             hello_payload(version=0, oldest=0),
             (
-                "the two nodes cannot communicate, because one supports protocol versions 0 "
-                "to 0, and the other supports versions 1 to 1; "
-                "upgrade Leveret on the older node"
+                "the two nodes have no protocol version in common. One supports versions 0 "
+                "to 0, and the other 1 to 1. Upgrade Leveret on the older node"
             ),
         ),
         (hello_payload(version="1"), "field version .* is malformed"),

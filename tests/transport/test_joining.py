@@ -315,7 +315,7 @@ async def test_without_tls_a_node_that_listens_off_loopback_does_not_join(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=rf"does not use TLS, so all.*not on {host}:30002"
+            Refused, match=rf"address {host}:30002, because .* does not use TLS"
         ) as caught:
             await newcomer(at, tmp_path, listen_on=Address(host, 30002))
         nursery.cancel_scope.cancel()
@@ -348,7 +348,7 @@ async def test_without_tls_a_member_admits_nobody_from_off_loopback(
         answer = await read_opening(wire, ("#join",), max_bytes=4096)
         proofs = Proofs(token=TOKEN, binding=binding(None), request=asked, answer=answer.body)
         await say(wire, "#proof", proofs.newcomer())
-        with pytest.raises(Refused, match=r"does not use TLS, so all.*not on 10\.0\.0\.2:30002"):
+        with pytest.raises(Refused, match=r"10\.0\.0\.2:30002, because .* does not use TLS"):
             await read_opening(wire, ("#admitted",), max_bytes=4096)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests
@@ -400,7 +400,7 @@ async def test_without_the_authoritys_key_a_member_says_who_can_admit(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=r"ca\.key is missing on that node.* as ca\.pem.*join through a"
+            Refused, match=r"does not have the file ca\.key\. Join through a.* ca\.pem"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()

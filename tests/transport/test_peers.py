@@ -303,9 +303,9 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
         nursery.cancel_scope.cancel()
 
     why = (
-        f"node {old.node} was started with an old data folder; start it with its newest folder, or"
+        f"node {old.node} was started with an old data folder, but the cluster knows of a newer "
+        "one. Start the node with its newest folder, or with an empty one"
     )
-    why += " with an empty one"
     assert {
         f"this node refused the connection: {why}",
         f"the other node refused the connection: {why}",
@@ -327,7 +327,7 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         await start(nursery, older)
         with trio.fail_after(30):
             while not any(
-                "was started with an old data folder; start it with its newest" in reason(r)
+                "was started with an old data folder, but the cluster knows" in reason(r)
                 for r in caplog.records
             ):
                 await trio.lowlevel.checkpoint()
@@ -378,7 +378,7 @@ async def test_a_node_is_linked_when_it_becomes_a_member_and_not_after() -> None
 async def test_a_node_off_loopback_without_tls_does_not_listen() -> None:
     peers = Node(identity(1), listen=Address("0.0.0.0", 0)).peers
 
-    with pytest.raises(TransportError, match=r"without TLS: give this node.*or choose a loop"):
+    with pytest.raises(TransportError, match=r"without TLS\. .*give this node.*choose a loop"):
         await peers.run()
 
 

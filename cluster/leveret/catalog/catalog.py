@@ -120,8 +120,9 @@ class Catalog:
             await answered.wait()
         if not replies:
             raise CatalogTimeout(
-                f"the cluster's catalog did not answer within {within_s} s; run `leveret ctl "
-                "cluster status` to check that a majority of the nodes is running"
+                f"the cluster's catalog did not answer within {within_s} s. It works only while a "
+                "majority of the nodes is running. Check the nodes with `leveret ctl cluster "
+                "status`"
             )
         if isinstance(replies[0], Refusal):
             raise ChangeRefused(replies[0])

@@ -360,6 +360,7 @@ def _lock(path: Path) -> int:
     except OSError as error:
         os.close(fd)
         raise FolderInUse(
-            f"another process is already using the data folder {path.parent}"
+            f"another process is already using the data folder {path.parent}. Stop that process, "
+            "or choose another folder"
         ) from error
     return fd

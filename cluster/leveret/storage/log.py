@@ -231,8 +231,9 @@ class GroupLog:
         base = entries[0][1] if entries else 1
         if base + len(entries) - 1 < self.commit_index:
             raise self._violation(
-                f"the new log ends at entry {base + len(entries) - 1}, although the entries up to "
-                f"{self.commit_index} are committed"
+                "the new log would lose committed entries: it ends at entry "
+                f"{base + len(entries) - 1}, but the entries up to {self.commit_index} are "
+                "committed"
             )
         self._forget_from(min(base, self.commit_index + 1))
         self.table.merge(row for index, row in self.fetched.items() if index < base)

@@ -215,7 +215,7 @@ async def _cut_tail(disk: Disk, reader: SegmentReader) -> None:
         file.close()
     if reader.data[reader.end :].strip(b"\0"):
         log.warning(
-            "the node had been stopped in the middle of a write, so an incomplete record was "
-            "removed from the end of the journal; no confirmed message is lost",
+            "removed an incomplete record from the end of the journal. The node was writing this "
+            "record when it last stopped; no confirmed message is lost",
             extra={"file": reader.name, "offset": reader.end, "cut_bytes": size - reader.end},
         )

@@ -94,8 +94,8 @@ class Admitter:
         proof = await read_opening(wire, (PROOF,), max_bytes=self._party.hello_max_bytes)
         if not proves(proof.payload, proofs.newcomer()):
             raise Refused(
-                "the new node has the token of another cluster, or somebody is intercepting "
-                "the connection; copy the token from a node of this cluster"
+                "the new node has the token of another cluster, or somebody is intercepting the "
+                "connection. Copy the token from a node of this cluster, then try again"
             )
         until_proof.deadline = trio.current_time() + 2 * self._config.join_timeout_s
         about = {"peer_name": request.name, "address": str(request.address)}
@@ -164,8 +164,8 @@ class Admitter:
         if not self._tls.authority_key.exists():
             raise Refused(
                 f"node {self._party.identity.node} cannot sign certificates for new nodes, "
-                f"because the file {self._tls.authority_key.name} is missing on that node; copy "
-                "the file into the same folder as ca.pem, or join through a node that has the file"
+                f"because it does not have the file {self._tls.authority_key.name}. Join through "
+                "a node that has this file, or copy the file into the folder that contains ca.pem"
             )
         try:
             load_public_key(request.public_key)
@@ -221,8 +221,9 @@ class Admitter:
         is_local = is_loopback(probe.remote.host)
         if not is_local and not wire.is_tls:
             raise Refused(
-                "this cluster does not use TLS, so all its nodes must be on one machine and"
-                f" listen on a loopback address, not on {at}"
+                f"the new node cannot use the address {at}, because this cluster does not use "
+                "TLS. Without TLS, all nodes must run on one machine and listen on a loopback "
+                "address"
             )
         if is_local and not self._is_all_local(wire.remote.host):
             raise Refused(f"other machines cannot reach the new node's address {at}; {ADVICE}")

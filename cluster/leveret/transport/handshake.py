@@ -113,8 +113,8 @@ class Party:
         theirs, their_body = self._hello(wire, first), first.body
         if theirs.identity.node != expected:
             raise Refused(
-                f"node {theirs.identity.node} answers at the address of node {expected}; check "
-                "the settings node.cluster and peers.listen on both nodes"
+                f"expected node {expected} at this address, but node {theirs.identity.node} "
+                "answered. Check the settings node.cluster and peers.listen on both nodes"
             )
         check(theirs)
         await say(wire, PROOF, self._proof("dialler", my_body, their_body))
@@ -146,9 +146,9 @@ class Party:
             )
         if they.restored != me.restored:
             raise Refused(
-                f"nodes {they.node} and {me.node} belong to two different clusters. Both are "
-                f"called {me.cluster!r}, because one cluster was restored from a back-up of the "
-                "other"
+                f"nodes {they.node} and {me.node} belong to two different clusters that are both "
+                f"called {me.cluster!r}. One of the clusters was restored from a back-up, and a "
+                "restored cluster counts as a new one"
             )
         if wire.is_tls and wire.certified is None:
             raise Refused(

@@ -55,9 +55,9 @@ async def listen(
     family, kind, protocol, _, target = found[0]
     if not has_tls and not is_loopback(str(target[0])):
         raise TransportError(
-            f"cannot listen for other nodes on {address} without TLS: give this node the "
-            "cluster's certificate (ca.pem, node.pem and node.key), or choose a loopback "
-            "address such as 127.0.0.1"
+            f"cannot listen for other nodes on {address} without TLS. To use TLS, give this node "
+            "the cluster's certificate (ca.pem, node.pem and node.key). Otherwise, choose a "
+            "loopback address such as 127.0.0.1"
         )
     socket = sockets.socket(family, kind, protocol)
     try:

@@ -87,8 +87,8 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         )
     if header == AMQP:
         raise Refused(
-            "wrong port: either a client connected to the port for nodes, or a node connected to "
-            "the port for clients. The default port for nodes is 25672"
+            "wrong port: one side is a node, but the other side speaks AMQP. Nodes and clients "
+            "use separate ports. The default port for nodes is 25672"
         )
     if not wire.is_tls and header[:2] == TLS_ALERT:
         raise SpeaksTls("the other node accepts only TLS connections")
@@ -186,9 +186,9 @@ class Fields:
         version, oldest = self.integer("version"), self.integer("oldest")
         if oldest > VERSION or version < OLDEST:
             raise Refused(
-                "the two nodes cannot communicate, because one supports protocol versions "
-                f"{oldest} to {version}, and the other supports versions {OLDEST} to {VERSION}; "
-                "upgrade Leveret on the older node"
+                "the two nodes have no protocol version in common. One supports versions "
+                f"{oldest} to {version}, and the other {OLDEST} to {VERSION}. Upgrade Leveret on "
+                "the older node"
             )
         return version, oldest
 

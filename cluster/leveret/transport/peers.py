@@ -381,8 +381,8 @@ class Peers:
         if self._notices.is_news("strangers", "too many"):
             count = len(self._strangers)
             log.warning(
-                "too many connections on the port for nodes have not logged in yet, so the oldest "
-                "one is closed",
+                "too many connections are waiting to log in on the port for nodes; closing the "
+                "oldest one",
                 extra={"count": count},
             )
         until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
@@ -424,8 +424,8 @@ class Peers:
         they, old = hello.identity, self._links.get(hello.identity.node)
         if they.node < self._me.node:
             raise Refused(
-                f"node {they.node} opened a connection to node {self._me.node}, but a connection "
-                "must be opened by the node with the higher id"
+                f"node {they.node} must not open a connection to node {self._me.node}: only the "
+                "node with the higher id opens the connection"
             )
         if old is None or old.failure is not None:
             return
@@ -494,9 +494,9 @@ class Peers:
         wire = plain(socket)
         if not is_loopback(wire.remote.host):
             raise TransportError(
-                f"refused a connection with {wire.remote.host}, because it would not be "
-                "encrypted: give this node the cluster's certificate (ca.pem, node.pem and "
-                "node.key)"
+                f"refused a connection with {wire.remote.host}, because connections between "
+                "machines need TLS. To use TLS, give this node the cluster's certificate (ca.pem, "
+                "node.pem and node.key)"
             )
         return wire
 
@@ -507,13 +507,13 @@ class Peers:
             raise Refused(_removal(they.node))
         if they.node not in self._members and not self._takes_unknown():
             raise Refused(
-                f"node {self._me.node} does not know node {they.node} as a member of the "
-                f"cluster; if node {they.node} is new, let it join with --join"
+                f"node {they.node} is not in the member list of node {self._me.node}. If node "
+                f"{they.node} is new, start it with --join"
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder; start it with its "
-                "newest folder, or with an empty one"
+                f"node {they.node} was started with an old data folder, but the cluster knows of "
+                "a newer one. Start the node with its newest folder, or with an empty one"
             )
         check_format(they.software, they.newest_format, self._agreed_format())
         for node, link in self._links.items():

@@ -334,8 +334,9 @@ class Member:
     def _take_back(self) -> None:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
-            "queues with `x-durability: written` may have lost their newest messages, because "
-            "several nodes failed at once; this node is resending its own clients' messages",
+            "several nodes failed at once, so queues with `x-durability: written` may have lost "
+            "their newest messages. This node now resends the messages that its own clients "
+            "published",
             extra={"group": self.number},
         )
         self.log.begin_again()
@@ -542,7 +543,8 @@ class Member:
                 self.wake()
                 return
             log.info(
-                "this node left a Raft group and deleted its replica of the group's data",
+                "this node is no longer a member of a Raft group, so it deleted its copy of the "
+                "group's data",
                 extra={"group": self.number, "leader": visit.leader},
             )
             self.retention = Retention(self.config)

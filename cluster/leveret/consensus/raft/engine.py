@@ -83,12 +83,13 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
     if not log.first_index < index <= log.last_index:
         have = f"{log.first_index} to {log.last_index}"
         raise BadSnapshot(
-            f"the snapshot contains the data up to entry {index}, but the log contains only "
-            f"the entries {have}"
+            f"the snapshot does not fit the log: the snapshot ends at entry {index}, but the log "
+            f"has the entries {have}"
         )
     if (log.term_at(index - 1), log.term_at(index)) != (snapshot.previous_term, snapshot.term):
         raise BadSnapshot(
-            f"the snapshot was taken at log entry {index}, but does not match that entry"
+            f"the snapshot does not fit the log: they have different terms for entry {index} or "
+            "the entry before it"
         )
 
 

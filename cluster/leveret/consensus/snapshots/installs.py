@@ -353,8 +353,7 @@ def finish_install(group_log: GroupLog, snapshot: Snapshot) -> None:
     index = snapshot.index
     if index > group_log.last_index and index in group_log and index - 1 in group_log:
         log.info(
-            "finished installing the snapshot of a Raft group; a crash had interrupted the "
-            "installation",
+            "a crash had interrupted the installation of a snapshot; the node has now completed it",
             extra={"group": snapshot.group, "index": index},
         )
         begin_log_anew(group_log, SnapshotMark(index, snapshot.term, snapshot.prev_term))
