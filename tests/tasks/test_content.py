@@ -58,7 +58,7 @@ def test_each_kind_comes_back_as_itself(value):
 
 
 def test_a_value_without_a_form_is_refused_with_what_to_do():
-    with pytest.raises(TypeError, match="object cannot be written as JSON: pass plain values"):
+    with pytest.raises(TypeError, match=r"object cannot be written as JSON\. Pass only numbers"):
         content.encode(object(), "json")
 
 

@@ -131,7 +131,9 @@ def test_content_that_is_not_accepted_is_not_read():
         content_type="application/x-python-serialize", headers={"task": "t", "id": "7"}
     )
 
-    with pytest.raises(ContentDisallowed, match=r"'pickle' is refused: accept_content allows json"):
+    with pytest.raises(
+        ContentDisallowed, match=r"'pickle' is refused, .* accept_content allows only: json"
+    ):
         message.decode(properties, b"cos\nsystem\n(S'true'\ntR.", JSON)
 
 

@@ -92,8 +92,8 @@ class _Several(Signature):
     @property
     def type(self) -> Task[..., Any, Any]:
         raise ImproperlyConfigured(
-            f"a {self.task} signature has no attribute 'type', because it does not stand for a "
-            "single task"
+            f"a {self.task} signature has no attribute 'type'. Only the signature of a single "
+            "task has one"
         )
 
 

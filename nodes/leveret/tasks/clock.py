@@ -33,8 +33,8 @@ def local_zone() -> str:
     if time.tzname[0] == "UTC":
         return "UTC"
     raise ImproperlyConfigured(
-        "enable_utc is off, and the machine's time zone is unknown: add the setting 'timezone', "
-        "for example timezone='Europe/Berlin'"
+        "the machine's time zone is unknown, but the app needs it because enable_utc is off. Add "
+        "the setting 'timezone', for example timezone='Europe/Berlin'"
     )
 
 

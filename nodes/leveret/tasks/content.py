@@ -100,8 +100,8 @@ def plain(value: object) -> object:
         kind, told = marker, write(value)
     else:
         raise TypeError(
-            f"{type(value).__name__} cannot be written as JSON: pass plain values (numbers, "
-            "strings, lists, dictionaries, times), or choose another serializer"
+            f"{type(value).__name__} cannot be written as JSON. Pass only numbers, strings, "
+            "lists, dictionaries and times, or choose another serializer"
         )
     return {"__type__": kind, "__value__": told}
 
@@ -227,7 +227,7 @@ def serializer(name: str) -> Serializer:
         plain = name.strip().lower()
         found = _SERIALIZERS.get(plain) or _BY_TYPE.get(plain)
     if found is None and name == "auth":
-        raise ImproperlyConfigured("the serializer 'auth' needs app.setup_security() first")
+        raise ImproperlyConfigured("call app.setup_security() before you use the serializer 'auth'")
     if found is None:
         raise ImproperlyConfigured(
             f"there is no serializer {name!r}: choose one of {', '.join(sorted(_SERIALIZERS))}"
@@ -262,7 +262,8 @@ def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any
         names = ", ".join(sorted(_BY_TYPE[one].name for one in accept if one in _BY_TYPE))
         what = found.name if found is not None else kind
         raise ContentDisallowed(
-            f"content of type {what!r} is refused: accept_content allows {names}"
+            f"content of type {what!r} is refused, because the setting accept_content allows "
+            f"only: {names}"
         )
     try:
         return found.decode(body)

@@ -207,7 +207,11 @@ def _returned(task: AnyTask, request: Request, value: object, begun: float) -> E
         if request.is_eager:
             return _raised(task, request, error, begun)
         # The task has done its work, so it must neither fail nor be retried.
-        log.exception("a hook of task %s[%s] raised an exception", request.task, request.id)
+        log.exception(
+            "task %s[%s] succeeded, but one of its hooks (such as on_success) raised an exception",
+            request.task,
+            request.id,
+        )
     return Ended(states.SUCCESS, value, runtime_s=time.perf_counter() - begun)
 
 

@@ -209,8 +209,8 @@ def _zone_of(moment: datetime) -> tzinfo:
     if abs(in_utc(moment) - clock.now()) < timedelta(minutes=1):
         return UTC
     raise ImproperlyConfigured(
-        "crontab: nowfun returns a time without a time zone; replace nowfun with an argument such "
-        "as tz=ZoneInfo('Europe/Berlin')"
+        "crontab: nowfun returns a time without a time zone. Remove nowfun, and pass the time "
+        "zone instead, for example tz=ZoneInfo('Europe/Berlin')"
     )
 
 
@@ -479,15 +479,15 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
         zone = None if written._zone is None else str(written._zone)
         if zone is not None and zone not in available_timezones():
             raise ImproperlyConfigured(
-                f"crontab: the time zone {zone} has no name: use a named time zone such as "
-                "ZoneInfo('Europe/Berlin')"
+                f"crontab: the time zone {zone} has no name, so it cannot be sent to the "
+                "scheduler. Use a named time zone such as ZoneInfo('Europe/Berlin')"
             )
         return {"crontab": fields, "tz": zone}
     if isinstance(written, solar):
         return {"solar": [written.event, written.lat, written.lon]}
     raise ImproperlyConfigured(
-        f"the schedule {written!r} cannot be sent to the scheduler: define it in beat_schedule "
-        "instead, or use a number of seconds, crontab(…) or solar(…)"
+        f"the schedule {written!r} cannot be sent to the scheduler. Only a number of seconds, "
+        "crontab(…) or solar(…) can be sent. Define other schedules in beat_schedule"
     )
 
 

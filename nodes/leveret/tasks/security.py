@@ -88,8 +88,8 @@ class Signing:
         certificate = self._signers.get(name)
         if certificate is None:
             raise SecurityError(
-                f"the message was signed by {name.decode(errors='replace')!r}, but this signer's "
-                "certificate is missing"
+                f"the message was signed by {name.decode(errors='replace')!r}, but "
+                "security_cert_store has no certificate for this signer"
             )
         check_time(certificate)
         public = certificate.public_key()
@@ -125,8 +125,8 @@ def set_up(
     """
     if conf.task_serializer != NAME or set(conf.accept_content) != {NAME}:
         raise ImproperlyConfigured(
-            "signing protects you only if every message is signed and no other content is "
-            "accepted: set task_serializer='auth' and accept_content=['auth']"
+            "set task_serializer='auth' and accept_content=['auth']. Signing protects you only if "
+            "the app signs every message and refuses unsigned ones"
         )
     places = {
         "security_key": key or conf.security_key,
@@ -159,8 +159,8 @@ def set_up(
         conf.result_serializer = NAME  # callers read nothing else, either
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
-            "with these settings, the app would refuse its own results: set "
-            f"result_serializer='auth', or allow {conf.result_serializer!r} in "
+            "the app would refuse its own results, because it does not accept their serializer. "
+            f"Set result_serializer='auth', or add {conf.result_serializer!r} to "
             "result_accept_content"
         )
 

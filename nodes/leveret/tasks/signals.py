@@ -142,8 +142,8 @@ class Signal:
             except (Exception, SystemExit) as error:
                 if self._may_exit and isinstance(error, SystemExit):
                     log.error(  # noqa: TRY400
-                        "a handler of the signal %s raised SystemExit, which cancels the "
-                        "start-up; the handler is %r",
+                        "the start-up is cancelled, because a handler of the signal %s raised "
+                        "SystemExit; the handler is %r",
                         self.name,
                         handler,
                     )

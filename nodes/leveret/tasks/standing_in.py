@@ -74,8 +74,8 @@ def install_as_celery(*, kombu: bool = True) -> None:
     before = [name for name in sys.modules if name.partition(".")[0] in _PLACES]
     if any(not str(sys.modules[name].__name__).startswith(_HERE) for name in before):
         log.warning(
-            "Celery was imported before install_as_celery(): the modules that have already "
-            "imported Celery will keep using it instead of Leveret"
+            "Celery was imported before install_as_celery(), so some modules will keep using "
+            "Celery instead of Leveret. Call install_as_celery() before you import them"
         )
     for name in before:
         del sys.modules[name]

@@ -37,9 +37,9 @@ def check_may_wait(*, is_forbidden: bool) -> None:
     """
     if is_forbidden and within_task.get():
         raise RuntimeError(
-            "Never call result.get() within a task: this can cause a deadlock if no worker is "
-            "free to run the other task. Connect the tasks with a chain or chord instead, or use "
-            "`with allow_join_result():`"
+            "Never call result.get() within a task: if no worker is free to run the other task, "
+            "this one waits forever. Connect the tasks with a chain or chord instead. To wait "
+            "anyway, use `with allow_join_result():`"
         )
 
 

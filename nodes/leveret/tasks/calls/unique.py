@@ -162,9 +162,9 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     key = replace(key, for_ms=for_ms + int(headers.get("x-delay") or 0))
     if key.for_ms > IDLE_MS:
         raise ImproperlyConfigured(
-            f"{task.task}: a unique key is kept for at most {IDLE_MS // 86_400_000} days, but "
-            "this task would need its key for longer: schedule the task earlier, or set a shorter "
-            "unique_for"
+            f"{task.task}: a unique key is kept for at most {IDLE_MS // 86_400_000} days. The "
+            "task's delay and unique_for add up to more than that. Schedule the task earlier, or "
+            "set a shorter unique_for"
         )
     return key
 

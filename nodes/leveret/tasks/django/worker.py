@@ -49,7 +49,7 @@ def fill_tables(app: App) -> None:
     """Write the results of this process into the tables of django-celery-results from now on."""
     if not apps.is_installed(TABLES):
         log.warning(
-            "result_backend is %s, but INSTALLED_APPS does not contain %s; add it there",
+            "result_backend is %s, so Django needs the app %s. Add this app to INSTALLED_APPS",
             DJANGO_DB,
             TABLES,
         )

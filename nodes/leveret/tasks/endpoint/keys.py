@@ -162,8 +162,9 @@ def named(prefix: str, task: str, value: object) -> str:
         text = json.dumps([task, value], sort_keys=True, default=_same)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"{task}: a key can contain only plain values, such as strings and numbers ({error}); "
-            "list the arguments that should form the key, or give a function that returns the key"
+            f"{task}: cannot build a key from this call ({error}). A key can contain only plain "
+            "values, such as strings and numbers. List the arguments that form the key, or give a "
+            "function that returns it"
         ) from None
     return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 

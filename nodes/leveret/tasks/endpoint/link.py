@@ -221,7 +221,7 @@ class Link:
         connection = self._connection
         if connection is None:
             raise ConnectionClosed(
-                "the app was closed while it was sending the task: send the task again"
+                "the app was closed while it was sending the task. Send the task again"
             )
         if self._results is not None:
             shortcut, results = self._results
@@ -270,7 +270,9 @@ class Link:
             if not batch.messages:
                 return
         name = batch.messages[0].routing_key
-        raise OperationalError(f"queue {name!r} keeps being deleted, so the task could not be sent")
+        raise OperationalError(
+            f"could not send the task, because queue {name!r} is deleted again and again"
+        )
 
     async def send_async(self, batch: Batch) -> None:
         """Do as `send`, in a task of trio or asyncio."""

@@ -124,8 +124,8 @@ class Claims:
         key = run_of(request)
         while (found := await self._others.about(key)) == "" and key not in self._claimed:
             log.info(
-                "task %s is not started here yet, because it is still running on another worker "
-                "that briefly lost its connection",
+                "task %s was delivered again, but another worker is still running it; waiting for "
+                "that worker to finish",
                 request.id,
             )
             await holding.wait(LOOK_S)

@@ -119,8 +119,7 @@ async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
         command = [sys.executable, "-ISc", look, pattern, hostname]
         return (await trio.run_process(command, check=False, capture_stderr=True)).returncode == 0
     log.warning(
-        "skipped a control request, because matching its pattern against the worker's name takes "
-        "too long: %r",
+        "skipped a control request, because its pattern for worker names is too slow to match: %r",
         pattern,
     )
     return False
@@ -137,7 +136,7 @@ async def serve(worker: Controlled, channel: Channel) -> None:
         try:
             await _answer(worker, channel, message)
         except Exception as error:  # noqa: BLE001 - anybody may write there, and all workers read it
-            log.warning("skipped a control request that cannot be answered: %r", error)
+            log.warning("skipped a control request, because answering it failed: %r", error)
 
 
 async def follow_revoked(worker: Controlled, channel: Channel) -> None:
@@ -157,7 +156,7 @@ async def follow_revoked(worker: Controlled, channel: Channel) -> None:
             else:
                 worker.registry.revoke([message.body.decode()])
         except Exception as error:  # noqa: BLE001 - anybody may write there, and all workers read it
-            log.warning("skipped a revocation that cannot be read: %r", error)
+            log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
         await message.ack()
 
 

@@ -95,8 +95,7 @@ class Controlled:
             return False
         if self._begin is None:
             raise ImproperlyConfigured(
-                "the worker is starting or stopping, so it cannot start consuming from another "
-                "queue now"
+                "the worker cannot add a queue while it is starting or stopping"
             )
         await self._begin(queue)
         self.queues.append(queue)

@@ -301,7 +301,8 @@ class Execution:
             await self._tell_end(task, request, ended, f"{request.task}[{request.id}]")
         except Exception:
             log.exception(
-                "a task's process died, and the worker could not report this to the task's caller"
+                "a process died while it was running a task. The worker could not report the "
+                "failure to the task's caller"
             )
 
     def _acks(self, task: Task[..., Any, Any], option: str) -> bool:

@@ -379,8 +379,8 @@ class Permits:
                     await self._link.follow(_kept(pool))
                 except ClientError as error:
                     log.info(
-                        "could not refresh a cluster-wide task limit in the broker; trying again: "
-                        "%s",
+                        "could not tell the broker that a cluster-wide task limit is still in "
+                        "use; trying again: %s",
                         error,
                         extra={"limit": pool.name},
                     )

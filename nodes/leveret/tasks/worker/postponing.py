@@ -49,8 +49,8 @@ async def postpone(
             await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     except ClientError as error:
         log.info(
-            "could not hand task %s back to the broker, so this worker keeps it until it is due: "
-            "%s",
+            "task %s is not due yet, and could not be returned to the broker. It waits in this "
+            "worker instead: %s",
             request.id,
             error,
         )

@@ -107,8 +107,8 @@ class Worker(Controlled):
         )
         if pool == PROCESSES and processes is None:
             raise ImproperlyConfigured(
-                "the worker's processes need to know which module contains the app: pass the "
-                "module's name, for example with app_name='proj'"
+                "the worker's processes must import the app, but the name of its module is "
+                "unknown. Pass the name, for example app_name='proj'"
             )
         named = [app.routes.queue(name) for name in queues or ()]
         super().__init__(
@@ -219,7 +219,10 @@ class Worker(Controlled):
             await trio.sleep(LOOK_S)
             if connection.is_connected or self.registry.active:
                 since = trio.current_time()
-        log.warning("the broker cannot be reached, so the results of the last tasks are lost")
+        log.warning(
+            "the worker is stopping, but cannot reach the broker. The results that it has not "
+            "sent yet are lost"
+        )
         scope.cancel()
 
     @asynccontextmanager
@@ -255,8 +258,8 @@ class Worker(Controlled):
             await self.knows_revoked.wait()
         if waiting.cancelled_caught:
             log.warning(
-                "the list of revoked tasks is not loaded yet, so the worker may run a task that "
-                "was revoked"
+                "the worker starts taking tasks without the list of revoked tasks, because the "
+                "list did not load in time. A revoked task may therefore run"
             )
         await self._allow(channel)
         async with trio.open_nursery() as consuming:

@@ -36,8 +36,8 @@ class Definition:
 
     def __call__(self, *_: object, **__: object) -> NoReturn:
         raise TypeError(
-            f"workflow {self.name} can't be called directly: start it with .delay(…), or with "
-            "flow.call in another workflow"
+            f"workflow {self.name} can't be called directly. Start it with .delay(…). Inside "
+            "another workflow, use flow.call"
         )
 
     def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -125,7 +125,10 @@ class Flow:
         The function must only read the run's variables.
         """
         if inspect.iscoroutinefunction(function):
-            raise TypeError("a query can't run steps, so define it with `def`, not `async def`")
+            raise TypeError(
+                "a query must be defined with `def`, not `async def`. It may only read the "
+                "workflow's variables, so it has nothing to await"
+            )
         self._replay.queries[function.__name__] = function
         return function
 
@@ -148,7 +151,7 @@ class Flow:
             )
         self._workflow.check(args, kwargs)
         await self._step("restart", "restart", call=partial(self._workflow, *args, **kwargs))
-        raise AssertionError("flow.restart returned, which should never happen; please report this")
+        raise AssertionError("flow.restart did not restart the workflow run; please report this")
 
     def open_nursery(self) -> Nursery:
         """Do steps side by side: `async with flow.open_nursery() as nursery`, as with trio."""

@@ -93,15 +93,15 @@ class Replay:
         elif kind == records.VERSION:
             if record.name not in self._versions and record.step != RETIRED:
                 raise Mismatch(
-                    f"the run's history contains a call of flow.version({record.name!r}), but the "
-                    "current code doesn't make this call at the same point"
+                    "the code no longer matches the run's history. The run called "
+                    f"flow.version({record.name!r}) at this point, but the current code doesn't"
                 )
         elif (step := scheduler.find(record.place, record.name)) is None:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                f"the run's history says that step {step.place} has ended, but the current code "
-                "is still waiting for this step"
+                f"the code no longer matches the run's history. In the history, step {step.place} "
+                "has ended, but the current code is still waiting for it"
             )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None

@@ -60,7 +60,10 @@ async def serve(
     """
     known = list(workflows)
     if known and link.connection.guarantee != "exactly once":
-        raise ImproperlyConfigured("workflows need a Leveret broker")
+        raise ImproperlyConfigured(
+            "workflows need a Leveret broker, but the worker is connected to another kind. Set "
+            "broker_url to a Leveret node"
+        )
     async with trio.open_nursery() as nursery:
         for workflow in known:
             runs = Runs(workflow, link, in_thread, stop)

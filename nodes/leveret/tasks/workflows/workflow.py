@@ -232,8 +232,8 @@ class Run(Generic[T]):
         record.reply_to = self._app.reply_to()
         if record.reply_to is None:
             raise ImproperlyConfigured(
-                "this app cannot receive answers from workflows: create the app with "
-                "backend='rpc://'"
+                "this app cannot receive answers from workflows, because it has no result "
+                "backend. Create the app with backend='rpc://'"
             )
         answer: AsyncResult[Any] = self._app.AsyncResult(record.id)
         return answer

@@ -27,7 +27,8 @@ class Trap:
 
     def __getattr__(self, name: str) -> Any:
         raise RuntimeError(
-            f"this test must not use the current app, but it accessed current_app.{name}"
+            f"this test accessed current_app.{name}, but it must not use the current app. Pass "
+            "the app explicitly"
         )
 
 
