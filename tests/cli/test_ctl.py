@@ -121,7 +121,7 @@ def test_without_a_running_node_it_says_how_to_start_one() -> None:
     result = run("status")
 
     assert 5 == result.exit_code
-    assert "start one with `leveret node`" in result.output
+    assert "Start one with `leveret node`" in result.output
 
 
 def test_a_folder_in_which_no_node_runs_is_told(tmp_path: Path) -> None:

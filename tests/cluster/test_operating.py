@@ -174,7 +174,7 @@ def test_a_node_is_not_removed_when_those_that_remain_are_no_majority(cluster: C
     done = ctl("cluster", "remove", "node-2", "--yes", "--data-dir", str(data_of(cluster[0])))
 
     assert 6 == done.returncode
-    assert "only 1 of the 2 nodes that would remain can be reached" in done.stderr
+    assert "Only 1 of these 2 nodes can be reached" in done.stderr
     assert 3 == len(ask_once(data_of(cluster[0]), "cluster status", ClusterStatus).nodes)
 
 
@@ -211,7 +211,7 @@ def test_a_node_alone_grows_to_two_by_the_command_that_it_gives(tmp_path: Path) 
         first.start()
         alone = ctl("cluster", "add", "--data-dir", str(data_of(first)))
         assert 6 == alone.returncode
-        assert "start the node again with --peer-listen HOST:25672. HOST is" in alone.stderr
+        assert "start the node again with --peer-listen HOST:25672; it keeps" in alone.stderr
         assert 0 == first.stop()
 
         first.arguments += ["--peer-listen", f"127.0.0.1:{nodes.free_port()}"]

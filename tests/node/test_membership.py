@@ -324,7 +324,7 @@ async def test_a_certificate_is_made_anew_before_it_ends(
 
     tls.authority_key.unlink()
     secrets_of(config, member, now_ms=NOW_MS + 1300 * DAY_MS)
-    assert "the node's certificate expires soon, but cannot be renewed" in caplog.text
+    assert "the node's certificate expires soon. To renew it, the node needs ca.key" in caplog.text
 
 
 # Joining
@@ -433,7 +433,7 @@ async def test_a_folder_with_data_does_not_join(tmp_path: Path) -> None:
     disk = new_disk()
     disk.append_file("segments/1.log").close()
 
-    with pytest.raises(MembershipError, match="belongs to a node that did not join a cluster"):
+    with pytest.raises(MembershipError, match="can join a cluster only with an empty folder"):
         await start(joining(tmp_path, HERE), disk)
 
 

@@ -116,8 +116,8 @@ async def test_what_fails_for_good_goes_aside_with_the_beginning_of_the_answer(
     ) == told["x-processor-error"]
     assert (500, "no€ " * 250) == (told["x-processor-status"], told["x-processor-answer"])
     assert (
-        "the value of {body.id} in this message is null, which cannot be inserted into a template"
-        == failed[b'{"no id": 1}']["x-processor-error"]
+        "cannot fill in {body.id}, because its value in this message is null. A template accepts "
+        "only strings, numbers and booleans" == failed[b'{"no id": 1}']["x-processor-error"]
     )
 
 

@@ -466,8 +466,8 @@ def _encoded_decimal(value: Decimal) -> bytes:
     unscaled = int("".join(map(str, digits)) or "0") * 10 ** max(0, min(exponent, 11))
     if sign or unscaled > 0xFFFFFFFF or scale > 255:
         raise ValueError(
-            f"AMQP cannot encode the decimal {value}: a decimal must not be negative, and can "
-            "have at most 255 decimal places. Without its decimal point, it must not exceed "
+            f"AMQP cannot encode the decimal {value}. A decimal must not be negative, and can "
+            "have at most 255 decimal places. Its digits, read as a whole number, must not exceed "
             "4294967295"
         )
     return _DECIMAL.pack(scale, unscaled)

@@ -44,8 +44,8 @@ def find_node(data_dir: Path | None, name: str | None, *, is_any_member: bool = 
         return running[0]
     if not running:
         raise NodeUnreachable(
-            f"no node is running in {NODES.absolute()}; start one with `leveret node` or `leveret "
-            "cluster`. To use a node in another folder, pass --data-dir or set the environment "
+            f"no node is running in {NODES.absolute()}. Start one with `leveret node` or `leveret "
+            "cluster`. If your node is in another folder, pass --data-dir or set the environment "
             f"variable {DATA_DIR}"
         )
     names = ", ".join(str(folder.relative_to(Path.cwd())) for folder in running)

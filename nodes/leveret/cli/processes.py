@@ -210,8 +210,10 @@ class Processes:
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "the node's first process was removed from the cluster: remove the node's "
-                    "other processes as well, and then start the node with an empty data folder"
+                    "the node's first process was removed from the cluster. It cannot start "
+                    "afresh, because its data folder contains those of the other processes. "
+                    "Remove the other processes from the cluster too. Then start the node with an "
+                    "empty data folder"
                 )
             return True
         return False
@@ -224,9 +226,9 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "one process was restarted but does not serve clients, so the remaining "
-                        "processes were not restarted. Look at the log of the failed process, "
-                        "then send SIGHUP again",
+                        "stopped restarting the processes, because one of them does not serve "
+                        "clients after its restart. Look at the log of that process, then send "
+                        "SIGHUP again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )
                     break

@@ -124,8 +124,8 @@ class Connection(Traffic):
             self._token = trio.lowlevel.current_trio_token()
         except RuntimeError:
             raise Misuse(
-                "this connection works only inside trio.run(). Without trio, use "
-                "leveret.client.blocking. In an asyncio program, call the blocking client through "
+                "this connection works only inside trio.run(). If your program does not use trio, "
+                "use leveret.client.blocking instead. With asyncio, call that client through "
                 "asyncio.to_thread"
             ) from None
         self._nursery = trio.open_nursery()

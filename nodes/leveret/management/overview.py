@@ -92,7 +92,7 @@ async def show_overview(call: Call) -> Shown:
 async def move_leader(call: Call, group: str, node: str) -> Transferred:
     """Make a node the leader of a Raft group."""
     if not group.isdecimal():
-        raise not_found("expected the number of a Raft group")
+        raise not_found("the Raft group in the path must be a number")
     return await call.ask(cluster_transfer, group=int(group), node=node)
 
 

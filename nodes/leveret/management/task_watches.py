@@ -240,8 +240,9 @@ class Watches:
                 raise CallError(
                     503,
                     "unavailable",
-                    f"the Tasks page is open in too many browser tabs (the limit is {WATCHES_MAX} "
-                    "for each node); close one of them",
+                    "the Tasks page is open for too many combinations of user and virtual host "
+                    f"(at most {WATCHES_MAX} on each node). Close the pages that you do not need, "
+                    "and try again later",
                 )
             watch = self._watches[key] = Watch()
             watch.look()

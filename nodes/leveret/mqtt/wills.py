@@ -189,8 +189,7 @@ class Wills:
         except CatalogTimeout:
             return  # it is this node that is cut off
         log.info(
-            "a node was lost, so this node is publishing the will messages of the lost node's "
-            "clients",
+            "another node was lost; publishing the will messages of its MQTT clients",
             extra={"node": node},
         )
         for (vhost, _), will in wills.items():

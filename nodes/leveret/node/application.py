@@ -93,8 +93,8 @@ async def _serve(
             nursery.cancel_scope.cancel()
     if scope.cancelled_caught:
         log.warning(
-            "the node did not stop in time, so it was forced to stop; confirmed messages are safe "
-            "on disk",
+            "forced the node to stop, because its shutdown took too long; confirmed messages are "
+            "safe on disk",
             extra={"within_s": config.node.stop_timeout_s},
         )
     return is_stopped_by_operator and not stop.is_set()

@@ -194,8 +194,8 @@ def _connections_max(config: NodeConfig, outside: Outside) -> int:
     room = outside.make_room(wanted)
     if room < wanted:
         log.warning(
-            "the operating system's limit on open files is too low, so the node accepts fewer "
-            "clients than limits.connections allows",
+            "the node accepts fewer clients than limits.connections allows, because it cannot "
+            "open enough files. Raise the operating system's limit on open files (ulimit -n)",
             extra={
                 "connections": room,
                 "configured": wanted,

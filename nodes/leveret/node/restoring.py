@@ -52,8 +52,8 @@ def restore(back_up: Path, folder: Path) -> Restored:
             raise CannotRestore(f"{back_up} cannot be restored, because {what}")
     if folder.exists() and {one.name for one in folder.iterdir()} - OF_DISKS:
         raise CannotRestore(
-            f"{folder} is not empty, and a back-up never replaces existing data; choose a new "
-            "folder"
+            f"{folder} is not empty. Restoring a back-up never overwrites existing data, so "
+            "choose a new folder"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     unfinished = Path(tempfile.mkdtemp(prefix=".restore.", dir=folder))

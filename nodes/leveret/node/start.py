@@ -163,8 +163,8 @@ def _check_shards(config: NodeConfig, catalog: Catalog) -> None:
     cluster = catalog.model.cluster
     if cluster is not None and cluster.shards > config.consensus.shards:
         raise MembershipError(
-            f"the cluster divides its queues among {cluster.shards} Raft groups, but "
-            f"consensus.shards is {config.consensus.shards} on this node; set it to "
+            f"consensus.shards is {config.consensus.shards} on this node, but the cluster divides "
+            f"its queues among {cluster.shards} Raft groups. Set consensus.shards to "
             f"{cluster.shards} or more"
         )
 

@@ -115,8 +115,9 @@ def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]
     ]
     if not good:
         raise HostRefused(
-            f"{host} has the address {', '.join(found) or '(none)'}, which is not public: to "
-            "allow calls to this host, add its address to processors.web_hosts"
+            f"{host} has the address {', '.join(found) or '(none)'}, which is not public. To "
+            "allow calls to such a host, add its address to processors.web_hosts; its name is not "
+            "enough"
         )
     return good
 

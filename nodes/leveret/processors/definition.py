@@ -113,7 +113,8 @@ class Definition(
             )
         if self.src_queue is not None and self.src_queue in {self.dest_queue, self.failed_queue}:
             raise DefinitionError(
-                f"the processor would publish to {self.src_queue!r}, which is its own source queue"
+                f"the processor would publish to {self.src_queue!r}, which is its own source "
+                "queue. Messages would loop forever, so choose another queue"
             )
         if self.dest_exchange_key is not None:
             Template(self.dest_exchange_key)
@@ -172,12 +173,13 @@ class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
         for text in (self.by, self.number, self.total):
             if Expression(text).growth > KEY_GROWTH_MAX:
                 raise DefinitionError(
-                    f"the expression {text!r} is too slow: an aggregate has to evaluate it for "
-                    "every message, so use a simpler expression"
+                    f"the expression {text!r} is too slow for an aggregate, which evaluates it "
+                    "for every message. Use a simpler expression"
                 )
         if self.src_queue is not None and self.src_queue == self.incomplete_queue:
             raise DefinitionError(
-                f"the processor would publish to {self.src_queue!r}, which is its own source queue"
+                f"the processor would publish to {self.src_queue!r}, which is its own source "
+                "queue. Messages would loop forever, so choose another queue"
             )
 
 
@@ -281,8 +283,8 @@ def split_url(url: str) -> Url:
     shown = "this" if "@" in url else repr(url)  # a password stands before an @
     if found is None:
         raise DefinitionError(
-            f"{shown} is not a URL such as https://api.example.com/items/{{body.id}}: the host "
-            "must be fixed, and passwords belong in request-headers"
+            f"{shown} is not a URL such as https://api.example.com/items/{{body.id}}. The host "
+            "must not contain a placeholder. Put passwords in request-headers, not in the URL"
         )
     scheme = found["scheme"].lower()
     port = int(found["port"] or (443 if scheme == "https" else 80))
@@ -347,8 +349,8 @@ def check_name(name: str) -> None:
     """
     if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
         raise DefinitionError(
-            "a processor's name must be 1 to 238 octets long, because it is used in the names of "
-            "the processor's queues"
+            "a processor's name must be 1 to 238 octets long. It becomes part of the names of the "
+            "processor's queues, and those have a length limit"
         )
 
 

@@ -83,8 +83,8 @@ class Expression:
         """Whether its text says more than where to look."""
         if self.growth > GROWTH_MAX:
             raise ExpressionError(
-                f"the expression {text!r} could produce a result {self.growth} times as large as "
-                f"the message, but the limit is {GROWTH_MAX} times"
+                f"the result of the expression {text!r} could be {self.growth} times as large as "
+                f"the message. The limit is {GROWTH_MAX} times, so use a simpler expression"
             )
 
     def of(self, message: Any, size_bytes: int) -> Any:  # noqa: ANN401 - a value of JSON
@@ -140,8 +140,8 @@ class Template:
             if value is None or isinstance(value, list | dict):
                 found = "null" if value is None else "a list or an object"
                 raise ExpressionError(
-                    f"the value of {{{part.text}}} in this message is {found}, which cannot be "
-                    "inserted into a template"
+                    f"cannot fill in {{{part.text}}}, because its value in this message is "
+                    f"{found}. A template accepts only strings, numbers and booleans"
                 )
             texts.append(quote(value if isinstance(value, str) else json.dumps(value)))
         return "".join(texts)

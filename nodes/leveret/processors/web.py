@@ -433,7 +433,7 @@ def _quoted(text: str) -> str:
     """
     if text in {".", ".."}:
         raise ProcessingFailed(
-            f"the value {text!r} cannot be inserted into the URL, because it would change the "
-            "URL's path"
+            f"the value {text!r} cannot be inserted into the URL. In a path, '.' and '..' have a "
+            "special meaning, so the request would go to the wrong place"
         )
     return quote(text, safe="")

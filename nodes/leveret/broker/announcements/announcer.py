@@ -56,8 +56,8 @@ class Announcer:
             if not self._is_losing:
                 self._is_losing = True
                 log.warning(
-                    "dropping some of the broker's events and traces, because the queues that "
-                    "receive them are too slow",
+                    "the queues that receive the broker's events and traces are too slow, so the "
+                    "node drops some of these messages",
                     extra={"vhost": vhost, "exchange": exchange},
                 )
             return

@@ -56,8 +56,8 @@ async def accept_all(listening: trio.socket.SocketType, take: Take) -> None:
             if error.errno in _SCARCE:
                 reason = error.strerror  # its stack would say no more
                 log.error(  # noqa: TRY400
-                    "cannot accept new client connections, because the operating system lacks "
-                    "resources; trying again",
+                    "cannot accept new client connections, because the operating system has run "
+                    "out of file descriptors or memory; trying again",
                     extra={"error": reason},
                 )
                 await trio.sleep(PAUSE_S)

@@ -71,7 +71,6 @@ class Places:
         if now_s >= self._told_s + TELL_EVERY_S:
             self._told_s = now_s
             log.warning(
-                "too many clients have connected but not logged in yet, so the oldest of these "
-                "connections is closed",
+                "too many clients are waiting to log in; closing the oldest of their connections",
                 extra={"limit": places, "setting": "limits.unauthenticated"},
             )

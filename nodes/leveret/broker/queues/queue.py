@@ -266,8 +266,8 @@ class QueueActor(Actor[QueueMessage]):
     def _buried(self, letter: DeadLetter) -> None:
         if letter.cycles and self._desk.has_cycles(letter.cycles, self._context.now_ms()):
             log.warning(
-                "dropped dead letters, because they would otherwise cycle through the same queues "
-                "forever",
+                "dropped dead letters that were caught in a cycle: they would have passed through "
+                "the same queues forever",
                 extra={
                     "queue": self._features.name,
                     "vhost": self._features.vhost,

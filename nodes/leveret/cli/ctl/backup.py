@@ -56,7 +56,8 @@ def backup(*, folder: Path, data_dir: Path | None, node_name: str | None, as_jso
             raise BadConfiguration(f"{folder} is not empty; give the name of a new folder")
         if folder.is_mount():  # a finished copy cannot take its place
             raise BadConfiguration(
-                f"{folder} is the root of a disk; choose a new folder below it instead"
+                f"{folder} is the root of a disk. A finished back-up replaces its target folder, "
+                "which is impossible for a root. Choose a new folder inside it"
             )
         folder.parent.mkdir(parents=True, exist_ok=True)
         # Under its name it is whole, or not there.

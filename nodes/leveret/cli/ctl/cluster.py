@@ -122,7 +122,7 @@ def _rebalance(
     if reply.failed:
         first = reply.failed[0]
         raise NotDone(
-            f"{len(reply.failed)} groups could not change their leader, for example group "
+            f"{len(reply.failed)} Raft groups could not change their leader. The first is group "
             f"{first.group}: {first.text}. Try again"
         )
 
@@ -282,8 +282,8 @@ async def _let_go_and_remove(folder: Path, node: str, *, is_quiet: bool) -> Remo
             say(f"  {leaving.name} is still needed by {said}")
         if trio.current_time() > give_up_at_s:
             raise NotDone(
-                f"{leaving.name} was not removed within {GONE_WITHIN_S:g} s, because it is still "
-                f"needed by {said}. Look at `leveret ctl cluster status`, then try again"
+                f"{leaving.name} was not removed within {GONE_WITHIN_S:g} s. It is still needed "
+                f"by {said}. Look at `leveret ctl cluster status`, then try again"
             )
         await trio.sleep(LOOK_EVERY_S)
     return await ask_node(folder, "cluster remove", Removed, node=node)
@@ -308,9 +308,9 @@ async def _wait_until_gone(folder: Path, removed: Removed, *, is_quiet: bool) ->
             say(f"{removed.name} has left all groups")
         return
     raise NotDone(
-        f"{removed.name} was removed, but is still a member of groups {' '.join(map(str, said))} "
-        f"after {GONE_WITHIN_S:g} s. The cluster keeps trying to remove it from these groups; see "
-        "`leveret ctl cluster status`"
+        f"{removed.name} was removed from the cluster. After {GONE_WITHIN_S:g} s, it is still a "
+        f"member of groups {' '.join(map(str, said))}. The cluster keeps trying to remove it from "
+        "these Raft groups; see `leveret ctl cluster status`"
     )
 
 

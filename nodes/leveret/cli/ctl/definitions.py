@@ -70,8 +70,8 @@ def _import_definitions(*, target: Target, file: str, vhost: str | None) -> None
         say(f"leveret: refused: {visible(refused)}", err=True)
     if total.refused:
         raise NotDone(
-            f"{len(total.refused)} definitions were refused; correct the file and import it "
-            "again. Definitions that already exist are kept"
+            f"{len(total.refused)} definitions were refused. Correct the file and import it "
+            "again. A second import is safe, because it keeps the definitions that already exist"
         )
 
 

@@ -123,10 +123,10 @@ class Traffic:
         lost = self.ledger.missing(trio.current_time(), after_s=0)
         if lost or self.ledger.invented:
             raise PromiseBroken(
-                f"{len(lost)} confirmed messages did not arrive within {ARRIVES_WITHIN_S:g} s: "
-                "they are lost, or stuck in the queue 'demo' (the first is number "
-                f"{lost[0] if lost else 'none'}). {self.ledger.invented} other messages arrived "
-                "although nobody had sent them"
+                f"{len(lost)} confirmed messages did not arrive within {ARRIVES_WITHIN_S:g} s "
+                f"(first missing number: {lost[0] if lost else 'none'}). They are lost, or stuck "
+                f"in the queue 'demo'. {self.ledger.invented} messages arrived that nobody had "
+                "sent"
             )
 
     async def _end(self, role: str, *, within_s: float) -> None:
@@ -136,8 +136,8 @@ class Traffic:
                 await trio.sleep(_POLL_S)
             return
         raise PromiseBroken(
-            f"the {role} program did not finish within {within_s:g} s, because some published"
-            f" messages are not confirmed yet ({self.counts()})"
+            f"the {role} program did not finish within {within_s:g} s. Some published messages "
+            f"are not confirmed yet ({self.counts()})"
         )
 
     def close(self) -> None:

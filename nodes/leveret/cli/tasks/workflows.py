@@ -74,8 +74,8 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         say(visible(f"{name} has open runs, but this app has no workflow with that name"))
     if broken:
         raise PromiseBroken(
-            f"deploying this code would pause {broken} of {checked} open runs; use flow.version "
-            "to keep the old steps for these runs"
+            f"deploying this code would pause {broken} of {checked} open runs, because it does "
+            "not match their histories. Use flow.version to keep the old steps for these runs"
         )
     say(f"This code can continue all open runs: {checked} checked.")
 

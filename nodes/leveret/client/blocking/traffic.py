@@ -99,8 +99,8 @@ class Traffic(ConnectionFace):
         if not outcome.is_done:
             if threading.current_thread() is self._thread:
                 raise Misuse(
-                    "a callback runs in the connection's own thread, so it must not wait for the "
-                    "connection"
+                    "a callback must not make a call that waits for the broker. Callbacks run in "
+                    "the connection's own thread, so the call would wait forever"
                 )
             woken = threading.Lock()
             woken.acquire()

@@ -174,5 +174,7 @@ def short_path(folder: Path) -> Iterator[str]:
         return
     relative = os.path.relpath(path)
     if len(os.fsencode(relative)) > PATH_BYTES_MAX:
-        raise OSError(f"the path {path} is too long for a socket; choose a shorter data folder")
+        raise OSError(
+            f"the path {path} is too long for a socket; choose a data folder with a shorter path"
+        )
     yield relative

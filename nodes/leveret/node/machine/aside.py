@@ -41,7 +41,7 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "a command in the Raft log was skipped, and its details could not be saved for a "
-                "bug report",
+                "could not write a file for a bug report. The file would have described a command "
+                "that the node skipped in the Raft log",
                 extra={"file": name},
             )

@@ -33,8 +33,8 @@ def put_aside(disk: Disk, reason: Exception) -> None:
         OSError: the disk failed.
     """
     log.error(
-        "the data folder is damaged: the node moves the damaged files aside, and fetches the data "
-        "from the other nodes",
+        "the data folder is damaged. The node now moves the damaged files to a separate folder. "
+        "Then it fetches the data from the other nodes",
         extra={"reason": str(reason), "folder": FOLDER},
     )
     for name in disk.list(FOLDER):

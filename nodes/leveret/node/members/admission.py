@@ -128,8 +128,9 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"node {node} of this cluster has never started, and another node is "
-                        f"using its default name 'node-{node}'; start node {node}, then try again"
+                        f"node {node} of this cluster has never started, and another node has "
+                        f"taken its default name 'node-{node}'. Start node {node} first, then try "
+                        "again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

@@ -81,7 +81,8 @@ class LostNodes:
             return
         self._losing.add(number)
         log.warning(
-            "a node has been unreachable for too long, so its transient queues were deleted",
+            "deleted the transient queues of another node, because that node has been unreachable "
+            "for too long",
             extra={"node": number, "queues": len(self._catalog.model.queues_at(number))},
         )
         self._catalog.submit(LoseNode(number, boot), lambda _: self._losing.discard(number))

@@ -139,8 +139,8 @@ async def become_member(
         return member
     if disk.list("segments"):
         raise MembershipError(
-            f"the data folder {config.node.data_dir} belongs to a node that did not join a "
-            "cluster; to join a cluster, choose an empty folder with --data-dir"
+            f"the data folder {config.node.data_dir} already contains data. A node can join a "
+            "cluster only with an empty folder; choose one with --data-dir"
         )
     if found is None:
         # Kept before it is said: whoever asks again with the same incarnation gets the same number.
@@ -310,8 +310,9 @@ def _renew(member: Membership, tls: TlsFiles, folder: Path, now: datetime) -> No
         return
     if not tls.authority_key.exists():
         log.warning(
-            "the node's certificate expires soon, but cannot be renewed, because this node "
-            "does not have the key of the cluster's certificate authority",
+            "the node's certificate expires soon. To renew it, the node needs ca.key, the key of "
+            "the cluster's certificate authority. Copy ca.key into the folder that contains "
+            "ca.pem, and restart the node",
             extra={"ends": ends.isoformat(), "file": str(tls.certificate)},
         )
         return
@@ -354,10 +355,9 @@ def _followed(config: NodeConfig, kept: Membership) -> Membership:
     ):
         if _is_given(config, setting) and given != ours:
             raise MembershipError(
-                f"{setting} is {given} ({config.origin(setting)}), but the data folder"
-                f" {config.node.data_dir} belongs to node {kept.node} of the cluster"
-                f" {kept.cluster!r}; correct the setting, or choose another folder with"
-                " --data-dir"
+                f"{setting} is {given} ({config.origin(setting)}), but the data folder "
+                f"{config.node.data_dir} belongs to node {kept.node} of the cluster "
+                f"{kept.cluster!r}. Correct the setting, or choose another folder with --data-dir"
             )
     own = kept.members[kept.node]
     listen = kept.listen
@@ -497,7 +497,7 @@ def _membership(file: _File) -> Membership:
         ValueError: an address or a name is malformed, or its node is not among the members.
     """
     if file.node not in file.members:
-        raise ValueError("this node's member file does not list the node itself as a member")
+        raise ValueError("this node is missing from the list of members in its own member file")
     if not (is_cluster_id(file.cluster) and file.name):
         raise ValueError("the member file contains an invalid name for the cluster or the node")
     read = {

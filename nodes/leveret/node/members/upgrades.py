@@ -74,7 +74,7 @@ class Upgrades:
     def _agreed(self, _: object) -> None:
         self._is_proposed = False
         log.info(
-            "the cluster has changed to another data format",
+            "the cluster now uses a newer data format",
             extra={"format": self._catalog.model.format},
         )
 

@@ -95,8 +95,8 @@ async def fresh(parts: NodeParts) -> Model:
     except CatalogTimeout:
         raise ControlError(
             "unavailable",
-            f"no majority of the nodes answered within {FRESH_WITHIN_S:g} s, so this node's data"
-            " may be outdated",
+            "this node's data may be outdated, because it could not reach a majority of the nodes "
+            f"within {FRESH_WITHIN_S:g} s",
             remedy="look at `leveret ctl cluster status`",
         ) from None
     return parts.catalog.model

@@ -141,8 +141,8 @@ class Burying:
         if self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS:
             self._told_ms = now_ms
             log.warning(
-                "a queue cannot pass on its dead letters, because no other queue accepts them; "
-                "check the queues that are bound to the dead-letter exchange",
+                "dead letters are waiting in their original queue, because no target queue "
+                "accepts them. Check the queues that are bound to the dead-letter exchange",
                 extra={
                     "queue": self._features.name,
                     "vhost": self._features.vhost,

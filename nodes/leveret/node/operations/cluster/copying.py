@@ -71,7 +71,7 @@ async def fetch(
         if error.kind == "malformed" and leader != parts.admin.node:
             raise ControlError(
                 "unavailable",
-                f"node {leader} runs an older version, which cannot be backed up",
+                f"node {leader} runs an older version of Leveret, which does not support back-ups",
                 remedy="upgrade all nodes first",
             ) from None
         raise

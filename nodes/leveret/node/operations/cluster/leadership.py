@@ -227,7 +227,10 @@ async def transfer_here(parts: NodeParts, group: int, node: int) -> None:
         raise ControlError(
             "refused",
             text,
-            remedy="choose a member that is not marked with * in `leveret ctl cluster status`",
+            remedy=(
+                "choose a voting member. In `leveret ctl cluster status`, these are the members "
+                "without a *"
+            ),
         )
     if status.peers[member].lag > TRANSFER_LAG_MAX:
         text = (

@@ -145,17 +145,19 @@ def _check_majority(
     if others and 2 * len(others & up) <= len(others):
         raise ControlError(
             "unavailable",
-            f"only {len(others & up)} of the {len(others)} nodes that would remain can be "
-            "reached, but a majority is necessary",
-            remedy=f"start {_named(others - up, names)} first, or remove one of the nodes "
-            "that are down instead",
+            f"{node.name} cannot be removed, because a majority of the other nodes must be "
+            f"running. Only {len(others & up)} of these {len(others)} nodes can be reached",
+            remedy=(
+                f"start {_named(others - up, names)} first. If a node is lost for good, remove "
+                "that node instead"
+            ),
         )
     if not is_led and 2 * len(voters & up) <= len(voters):
         down = _named(voters - up, names)
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed while {down} is down, because more than half of "
-            f"the {len(voters)} voting nodes must agree",
+            f"{node.name} cannot be removed while {down} is down. A removal needs the agreement "
+            f"of more than half of the {len(voters)} voting nodes",
             remedy=(
                 f"start {down} again, and then remove {node.name}. If half of the nodes are lost"
                 " for good, see `leveret ctl cluster survive --help`"
@@ -207,7 +209,8 @@ def _still_needed(
     if outdated:
         raise ControlError(
             "unavailable",
-            f"{_named(outdated, names)} runs an older version, so no node can be removed",
+            f"no node can be removed while {_named(outdated, names)} runs an older version of "
+            "Leveret",
             remedy="upgrade all nodes first",
         )
     answers = [by for by in told.values() if not isinstance(by, ControlError)]
@@ -268,11 +271,11 @@ def _token(parts: NodeParts) -> bytes:
     if token is None or parts.endpoints.peers is None:
         raise ControlError(
             "unavailable",
-            f"{parts.identity.name} runs alone, and other nodes cannot connect to it",
+            f"{parts.identity.name} runs alone: it has no port for connections from other nodes",
             remedy=(
-                "start the node again with --peer-listen HOST:25672. HOST is the address at which "
-                "the other nodes can reach it, or 127.0.0.1 if they run on this machine. The node "
-                "keeps its data"
+                "start the node again with --peer-listen HOST:25672; it keeps its data. As HOST, "
+                "give an address that the other nodes can reach. If they all run on this machine, "
+                "use 127.0.0.1"
             ),
         )
     return token

@@ -36,24 +36,26 @@ async def cluster_survive(
         raise ControlError(
             "refused",
             f"{me.name} does not need this command, because it is already the only voting node",
-            remedy="remove lost nodes with `leveret ctl cluster remove`",
+            remedy="to remove the lost nodes, use `leveret ctl cluster remove`",
         )
     up = [others.get(node, f"node {node}") for node in parts.admin.others]
     if up:
         raise ControlError(
             "refused",
-            f"{' and '.join(up)} can still be reached, so this command would split the cluster in "
-            "two",
+            f"this command would split the cluster in two, because {' and '.join(up)} can still "
+            "be reached",
             remedy=(
-                "if half of the nodes or more are lost, choose one node to continue with, and "
-                "stop all others. The stopped nodes can join again later with empty data folders"
+                "use this command only if at least half of the nodes are lost. Choose one node to "
+                "keep, and stop all others first. They can join again later with empty data "
+                "folders"
             ),
         )
     if not parts.replicas.are_voters([me.node]):
         raise ControlError(
             "refused",
-            f"{me.name} has not received all of the cluster's data yet",
-            remedy="continue with another node, or restore the cluster from a back-up",
+            f"{me.name} cannot continue alone, because it has not received all of the cluster's "
+            "data yet",
+            remedy="run this command on another node, or restore the cluster from a back-up",
         )
     if is_agreed:
         await say_survivor(parts.disk)

@@ -275,8 +275,8 @@ async def move_messages_here(
     except Interrupted:
         raise ControlError(
             "unavailable",
-            "the queue's leader changed during the move, so any number of messages from 0 to "
-            f"{count} may have been moved",
+            "the queue's leader changed during the move. It is not known how many messages were "
+            f"moved (at most {count})",
             remedy="look at the message counts in `leveret ctl list_queues`, then run the command"
             " again for the remaining messages",
         ) from None

@@ -120,7 +120,7 @@ async def _ask(parts: NodeParts, queue: Queue, request: QueueRequest[R] | LeadAc
         raise no_queue(queue.vhost, queue.name) from None
     except QueueFailed as error:
         raise ControlError(
-            "unavailable", str(error), remedy="look at the log of the queue's node"
+            "unavailable", str(error), remedy="look at the log of the node that hosts the queue"
         ) from None
 
 
