@@ -169,10 +169,10 @@ async def dial(cluster: Cluster, node: int = 1) -> Client:
     return Client(await connect(cluster._nodes[node].address))
 
 
-async def join(cluster: Cluster, node: int = 1, **options: Any) -> Client:
+async def join(cluster: Cluster, node: int = 1, login: bytes = GUEST, **options: Any) -> Client:
     """Log in at a node, and begin a session."""
     client = await dial(cluster, node)
-    await client.log_in()
+    await client.log_in(login)
     opening = Open("test")
     for name, value in options.items():
         setattr(opening, name, value)

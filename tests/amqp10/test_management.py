@@ -23,11 +23,12 @@ from leveret.amqp10.performatives import (
 from leveret.amqp10.values import Int, Symbol, UInt, UShort
 from leveret.client import connect
 from leveret.testing import Cluster, cluster
-from tests.amqp10.talk import Client, join, section, sections_in
+from tests.amqp10.talk import Client, join, message, section, sections_in
 from tests.support.http_api import managed
 
 PAIRED = {Symbol("paired"): True}
 NODE = "/management"
+ENDS = Source(NODE), Target(NODE)
 
 
 @pytest.fixture
@@ -45,13 +46,13 @@ class Manager:
 
     async def attach(self, *, credit: int = 100) -> None:
         say, expect = self.client.say, self.client.expect
-        await say(Attach("m", 0, False, 1, target=Target(NODE), properties=PAIRED))
+        await say(Attach("m", 0, False, 1, 0, *ENDS, None, None, 0, properties=PAIRED))
         assert NODE == (await expect(Attach)).target.address
         assert 8 == (await expect(Flow)).link_credit
-        await say(Attach("m", 1, True, 1, source=Source(NODE), properties=PAIRED))
+        await say(Attach("m", 1, True, 1, 0, *ENDS, properties=PAIRED))
         assert NODE == (await expect(Attach)).source.address
         if credit:
-            await self.client.credit(credit, 1)
+            await say(Flow(None, 1000, 0, 1000, 1, None, credit))
 
     async def send(self, method: str, path: str, body: object = None) -> None:
         self._count += 1
@@ -79,7 +80,8 @@ async def ask(autojump_clock: MockClock, one: Cluster, caplog: pytest.LogCapture
 async def test_a_queue_is_declared_shown_purged_and_deleted(ask: Manager, one: Cluster) -> None:
     status, told = await ask("PUT", "/queues/a%2Fb", {"arguments": {"x-max-length": 5}})
     assert (201, "a/b", "classic", True) == (status, told["name"], told["type"], told["durable"])
-    assert (["node-1"], {"x-max-length": 5}) == (told["replicas"], told["arguments"])
+    assert {"x-max-length": 5, "x-queue-type": "classic"} == told["arguments"]
+    assert ("node-1", ["node-1"]) == (told["leader"], told["replicas"])
     assert 200 == (await ask("PUT", "/queues/a%2Fb", {"arguments": {"x-max-length": 5}}))[0]
     assert 409 == (await ask("PUT", "/queues/a%2Fb", {"durable": False}))[0]
 
@@ -119,6 +121,9 @@ async def test_bindings_are_made_found_and_deleted_at_their_location(ask: Manage
         ("PUT", "/queues/a%0Ab", {}, 400),
         ("PUT", "/queues/%", {}, 400),
         ("PUT", "/queues/amq.q", {}, 403),
+        ("PUT", "/queues/q", {"arguments": {"x-max-length": "a"}}, 409),
+        ("PUT", "/queues/q", {"exclusive": True, "arguments": {"x-queue-type": "quorum"}}, 400),
+        ("DELETE", "/queues/q/messages", None, 404),
         ("PUT", "/exchanges/x", {"type": "hare"}, 400),
         ("DELETE", "/exchanges/amq.topic", None, 403),
         ("POST", "/bindings", {"source": "amq.topic"}, 400),
@@ -135,14 +140,61 @@ async def test_a_wrong_request_is_answered(
     assert (status, True) == (found, bool(text))
 
 
-async def test_permissions_are_those_of_amqp_0_9_1(
-    autojump_clock: MockClock, one: Cluster, ask: Manager
-) -> None:
-    async with connect(one.url) as connection, connection.channel() as channel:
-        await channel.declare_queue("mine", exclusive=True)
+async def test_only_its_connection_changes_an_exclusive_queue(ask: Manager, one: Cluster) -> None:
+    other = Manager(await join(one))
+    await other.attach()
+    await ask("PUT", "/queues/mine", {"exclusive": True})
 
-        assert 409 == (await ask("GET", "/queues/mine"))[0]
-        assert 409 == (await ask("DELETE", "/queues/mine"))[0]
+    assert 200 == (await other("GET", "/queues/mine"))[0]
+    for path in ("/queues/mine/messages", "/queues/mine"):
+        status, text = await other("DELETE", path)
+        assert (400, True) == (status, "exclusive access" in text)
+        assert 200 == (await ask("DELETE", path))[0]
+    assert 404 == (await ask("GET", "/queues/mine"))[0]
+
+
+async def test_a_user_needs_permissions_but_no_tag(autojump_clock: MockClock) -> None:
+    async with managed() as here:
+        await here.api.call("PUT", "/api/users/ann", {"password": "a", "tags": ""})
+        allowed = dict.fromkeys(("configure", "write", "read"), "^ann")
+        await here.api.call("PUT", "/api/permissions/%2F/ann", allowed)
+        await here.api.call("PUT", "/api/queues/%2F/other", {"durable": True})
+        ask = Manager(await join(here.cluster, login=b"\0ann\0a"))
+        await ask.attach()
+
+        for name, expected in (
+            ("ann", [201, 200, 200, 200, 200]),
+            ("other", [403, 200, *[403] * 3]),
+        ):
+            path = f"/queues/{name}"
+            answers = [
+                await ask("PUT", path, {}),
+                await ask("GET", path),
+                await ask("DELETE", f"{path}/messages"),
+                await ask("DELETE", path),
+                await ask("DELETE", f"{path}-missing"),
+            ]
+            assert expected == [status for status, _ in answers]
+
+
+async def test_counts_include_unconfirmed_messages_and_outlast_the_leader(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster(3) as nodes:
+        first = Manager(await join(nodes))
+        await first.attach()
+        leader = int((await first("PUT", "/queues/q", {}))[1]["leader"][-1])
+        ask = Manager(await join(nodes, leader % 3 + 1))
+        await ask.attach()
+        await ask.client.attach("/queues/q", 2)
+        for number in range(5):
+            await ask.client.say(Transfer(2, 100 + number, b"", 0, True), message(b""))
+
+        before = (await ask("GET", "/queues/q"))[1]
+        await nodes.kill(leader)
+        after = (await ask("GET", "/queues/q"))[1]
+
+    assert (5, 5, 3) == (before["message_count"], after["message_count"], len(after["replicas"]))
 
 
 async def test_links_need_to_be_paired_and_responses_need_credit(

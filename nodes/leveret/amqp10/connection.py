@@ -39,6 +39,7 @@ from .errors import (
     failure_of,
 )
 from .filters import shown_filters
+from .management import Management, Respond, is_for_management
 from .outcomes import FAILED, RELEASED, Outcome, resume
 from .performatives import (
     Accepted,
@@ -58,7 +59,6 @@ from .performatives import (
     error_said,
 )
 from .publishing import Publishing
-from .requests import Management, is_for_management
 from .session import (
     CREDIT,
     LINKS_MAX,
@@ -112,7 +112,7 @@ class Amqp10Connection(OneChannelConnection[None]):
 
     finishes_work = True
 
-    def __init__(self, conversation: Conversation[Codec]) -> None:
+    def __init__(self, conversation: Conversation[Codec], *, respond: Respond) -> None:
         super().__init__(conversation)
         self._codec = conversation.protocol
         self._sessions: dict[int, Session] = {}
@@ -120,7 +120,7 @@ class Amqp10Connection(OneChannelConnection[None]):
         """By consumer tag."""
         self._publishing = Publishing(self, self._codec.decoder.message_size_max)
         self._consuming = Consuming(self)
-        self._management = Management(self)
+        self._management = Management(self, respond)
         self._tell_refusal: Callable[[Failure], None] = self._close
         """Takes why the work that is under way failed."""
 

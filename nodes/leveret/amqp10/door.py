@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from leveret.broker.connections.dialect import Dialect
 
 from .connection import Amqp10Connection
 from .login import Codec, Login
+from .management import Respond
 
-AMQP_1_0 = Dialect("{1,0}", Codec, Login, Amqp10Connection)
 BEGINNINGS = (b"AMQP\x03", b"AMQP\x00\x01")
-"""How its clients begin, who come to the same port as those of AMQP 0-9-1."""
+"""The first bytes that its clients send. They use the same port as clients of AMQP 0-9-1."""
+
+
+def amqp10(respond: Respond) -> Dialect:
+    """Return the dialect. `respond` answers the requests to the management node."""
+    return Dialect("{1,0}", Codec, Login, partial(Amqp10Connection, respond=respond))

@@ -44,6 +44,7 @@ from leveret.transport import Address
 from .alarms import Alarms
 from .client_ports import ClientPorts, with_ports
 from .configuration.sections import NodeConfig
+from .doors.amqp10 import respond
 from .doors.socket import ControlServer
 from .endpoints import Endpoints
 from .ground import SOFTWARE, Ground, lay_ground
@@ -200,7 +201,7 @@ async def _run(
             peers_at = await nursery.start(ground.peers.run)
         async with supervise() as supervisor:
             services = _services(ground, supervisor, timers)
-            ports = ClientPorts(ground, services, nursery)
+            ports = ClientPorts(ground, services, nursery, partial(respond, controls))
             await ports.bind(held)
             parts = _parts(ground, services, ports, supervisor, peers_at, admin)
             serve(controls, parts, OPERATIONS.values())

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from leveret.amqp10.door import AMQP_1_0, BEGINNINGS
+from leveret.amqp10.door import BEGINNINGS, amqp10
 from leveret.broker.connections.certificates import LoginFrom
 from leveret.broker.connections.dialect import AMQP, Dialect
 from leveret.broker.connections.greeting import Greeting
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     import trio
 
+    from leveret.amqp10.management import Respond
     from leveret.broker.clients.services import Services
     from leveret.catalog.model import Model
 
@@ -53,10 +54,13 @@ class _Port(NamedTuple):
 class ClientPorts:
     """All of a node; bound by `bind`, open from `serve` on."""
 
-    def __init__(self, ground: Ground, services: Services, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, ground: Ground, services: Services, nursery: trio.Nursery, respond: Respond
+    ) -> None:
         """Make the listener.
 
         nursery: for what goes on between connections.
+        respond: answers requests to the management node of AMQP 1.0.
         """
         config = self._config = ground.config
         self._ground = ground
@@ -64,7 +68,7 @@ class ClientPorts:
         self._streams = Hub(services.directory, ground.peers)
         nursery.start_soon(self._streams.run)
         self._dialects = {
-            "amqp": AMQP._replace(others=dict.fromkeys(BEGINNINGS, AMQP_1_0)),
+            "amqp": AMQP._replace(others=dict.fromkeys(BEGINNINGS, amqp10(respond))),
             "stomp": stomp(server=f"{config.amqp.server_product}/{config.amqp.server_version}"),
             "stream": stream(self._streams, is_tls=False),
             "stream_tls": stream(self._streams, is_tls=True),

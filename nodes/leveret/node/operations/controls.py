@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from leveret.amqp.octets import escaped
+from leveret.catalog.model import Queue
 from leveret.storage import Gate
 
 log = logging.getLogger(__name__)
@@ -56,6 +57,8 @@ class Asker(NamedTuple):
 
     user: str
     tags: frozenset[str]
+    owns: Callable[[Queue], bool] | None = None
+    """Says whether an exclusive queue belongs to the asker's connection; None: it has none."""
 
 
 OWNER: Final = Asker("", frozenset())

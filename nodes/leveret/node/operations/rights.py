@@ -184,7 +184,8 @@ class AsClients(Right):
         queue = parts.catalog.model.queue(vhost, name)
         if queue is None:
             raise ControlError("not_found", f"no queue '{name}' in vhost '{vhost}'")
-        refusal = locked(queue) if queue.exclusive else None
+        is_owner = asker.owns is not None and asker.owns(queue)
+        refusal = locked(queue) if queue.exclusive and not is_owner else None
         if self._method and is_stream(queue):
             refusal = not_supported(self._method, queue)
         if refusal is not None:
