@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from leveret.amqp10.credits import Credits
 from leveret.amqp10.performatives import (
     Accepted,
     Composite,
@@ -181,6 +182,32 @@ async def test_a_link_is_resumed_on_another_node(before: int, after: int) -> Non
         client.reset()
         await trio.sleep(1)
         assert [2, 3, 4] == await left_in(nodes)
+
+
+async def test_a_link_without_credit_is_not_offered_the_same_message_forever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its leader sees room for one more, because another link has settled what it holds."""
+    offers, take = [], Credits.take
+
+    def counted(self: Credits, offered: Any) -> Any:
+        offers.append(offered)
+        assert len(offers) < 20
+        return take(self, offered)
+
+    monkeypatch.setattr(Credits, "take", counted)
+    async with cluster(1) as nodes:
+        await declare(nodes, {}, count=2)
+        holder, other = await join(nodes), await join(nodes)
+        await holder.receive_from("/queues/q")
+        await holder.credit(1)
+        tag = (await holder.message())[0].delivery_tag
+        await other.receive_from("/queues/q", unsettled={tag: Accepted().described()})
+        await trio.sleep(1)
+
+        await holder.credit(1, given=1)
+
+        assert b"1" == (await holder.message())[1]
 
 
 async def test_the_tags_of_another_queue_settle_nothing() -> None:

@@ -31,6 +31,9 @@ class Credits(Turns):
         self._links = links
         self._held: dict[LocalConsumer, int] = {}
         self._free: set[LocalConsumer] = set()
+        self._overrun: set[LocalConsumer] = set()
+        """They were offered more than their credit. A leader does that again and again if it no
+        longer counts a message that the client holds, because another client has settled it."""
 
     def join(self, consumer: LocalConsumer, own: int, *, held: int = 0, is_free: bool) -> None:
         """Let a consumer take part; it gets nothing before it has credit."""
@@ -43,6 +46,7 @@ class Credits(Turns):
         """Let a consumer take part no more."""
         self._held.pop(consumer, None)
         self._free.discard(consumer)
+        self._overrun.discard(consumer)
 
     def is_closed(self, consumer: LocalConsumer) -> bool:
         """Say no: the prefetch alone says what it may get."""
@@ -56,6 +60,8 @@ class Credits(Turns):
             if link is not None and consumer in self._held:
                 taken = min(count, link.room)
                 order += [consumer] * taken
+                if taken < count:
+                    self._overrun.add(consumer)
                 if consumer not in self._free:
                     self._held[consumer] += taken
         return order
@@ -75,7 +81,11 @@ class Credits(Turns):
         for consumer, held in self._held.items():
             link = self._links.get(consumer.tag or "")
             room = 0 if link is None else link.room
-            prefetch = min(held + room, UNSETTLED_MAX) or _NOTHING
+            if room:
+                self._overrun.discard(consumer)
+            prefetch = min(held + room, UNSETTLED_MAX)
+            if not prefetch or consumer in self._overrun:
+                prefetch = _NOTHING
             if prefetch != consumer.prefetch:
                 consumer.prefetch = prefetch
                 yield consumer
