@@ -1,9 +1,9 @@
 """Publishes messages in each protocol, and notes how they arrive in each protocol.
 
 `crossing.json` contains the result for RabbitMQ 4.0.5. To record it again, start RabbitMQ on this
-machine with its plug-ins for MQTT and STOMP, and pass its three ports:
+machine with its plug-ins for MQTT, STOMP and streams, and pass its four ports:
 
-    python -m tests.amqp10.crossing AMQP MQTT STOMP > tests/amqp10/crossing.json
+    python -m tests.amqp10.crossing AMQP MQTT STOMP STREAM > tests/amqp10/crossing.json
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ from leveret.amqp10.values import Symbol
 from leveret.client import Message, Properties, connect
 from leveret.mqtt.fields import Property
 from leveret.mqtt.packets import Connect, PubAck, Publish, Wish
+from leveret.stream import frames
 from tests.amqp10 import talk
 from tests.amqp10.talk import message, section
 from tests.mqtt import talk as mqtt
 from tests.stomp import talk as stomp
+from tests.support.stream_client import StreamClient, batch, entry
 
 Arrivals = dict[str, dict[str, dict[str, str]]]
 """By message and reader: each field, as a text that shows its type and its value."""
@@ -71,6 +73,10 @@ OF_AMQP_1_0 = {
     "binary ids": message(b"b", properties=[b"\xff1", None, None, None, None, b"\xff2"]),
     "long ids": message(b"b", properties=["m" * 256, None, None, None, None, "c" * 256]),
     "application-properties": message(b"b", application=NUMBERS | OTHERS),
+    "nested properties": message(b"b", application={"list": [1, "a"], "map": {"a": v.Int(1)}}),
+    "properties named x-": message(
+        b"b", annotations={Symbol("x-both"): "v"}, application={"x-both": "v", "x-own": "p"}
+    ),
     "annotations": message(
         b"b",
         annotations={
@@ -164,7 +170,17 @@ OF_STOMP = {
         "x-name": "fox",
     },
 }
+OF_STREAMS = {name: entry(payload) for name, payload in OF_AMQP_1_0.items()} | {
+    "batch": batch([OF_AMQP_1_0["properties"]]),
+    # rstream writes delivery annotations last.
+    "wrong order": entry(message(b"b") + section(0x71, {})),
+    "broker's annotations": entry(
+        message(b"b", annotations={Symbol("x-exchange"): "x", Symbol("x-routing-key"): "k"})
+    ),
+}
 KEY = "crossing"
+STREAM = "direct"
+"""The stream for `OF_STREAMS`. The stream protocol has no exchanges."""
 QUEUES = {"1.0": "classic", "0-9-1": "classic", "1.0 stream": "stream", "0-9-1 stream": "stream"}
 
 
@@ -199,7 +215,7 @@ def fields_1_0(payload: bytes) -> dict[str, str]:
             parts["header" if code == 0x70 else "property"] = given
         elif code in {0x72, 0x74, 0x78}:
             parts[{0x72: "annotation", 0x74: "application", 0x78: "footer"}[code]] = value
-        else:
+        elif code != 0x71:  # delivery annotations are meant for the broker
             parts["body"].setdefault(
                 {0x75: "data", 0x76: "sequence"}.get(code, "value"), []
             ).append(value)
@@ -224,7 +240,7 @@ def fields_mqtt(got: Publish) -> dict[str, str]:
 
 
 def fields_stomp(got: stomp.Said) -> dict[str, str]:
-    headers = {name: one for name, one in got.headers.items() if name != "message-id"}
+    headers = {name: one for name, one in got.headers.items() if name not in {"message-id", "ack"}}
     return flat({"": {"body": got.body}, "header": headers})
 
 
@@ -257,8 +273,82 @@ async def stomp_client(port: int) -> stomp.Client:
     return client
 
 
-async def cross(amqp_port: int, mqtt_port: int, stomp_port: int) -> Arrivals:
+async def stream_client(port: int, stream: str) -> StreamClient:
+    client = StreamClient(await socket_to(port))
+    await client.log_in()
+    await client.open()
+    await client.subscribe(0, stream)
+    return client
+
+
+async def amqp10_reader(port: int, queue: str) -> talk.Client:
+    client = await amqp10_client(port)
+    await client.receive_from("/queues/" + queue.replace(" ", "%20"))
+    await client.say(Flow(None, 1_000, 0, 1_000, 0, None, 1_000))
+    return client
+
+
+async def next_fields(reader: Any) -> dict[str, str]:
+    """Return the fields of the next message of a reader, except for its offset."""
+    match reader:
+        case talk.Client():
+            await reader.expect(Transfer)
+            found = fields_1_0(reader.payload)
+        case StreamClient():
+            found = fields_1_0(*await reader.bodies(1))
+        case stomp.Client():
+            found = fields_stomp(await reader.message())
+        case mqtt.Client():
+            packet = await reader.hear()
+            if packet.qos:
+                await reader.say(PubAck(packet.packet_id))
+            found = fields_mqtt(packet)
+        case _:
+            got = await anext(reader)
+            await got.ack()
+            found = fields_0_9_1(got)
+    return {name: one for name, one in found.items() if "stream-offset" not in name}
+
+
+async def cross(amqp_port: int, mqtt_port: int, stomp_port: int, stream_port: int) -> Arrivals:
     """Return how each message arrives at each reader of the broker with these ports."""
+    routed = await through_exchange(amqp_port, mqtt_port, stomp_port, stream_port)
+    return routed | await from_stream_protocol(amqp_port, stomp_port, stream_port)
+
+
+async def from_stream_protocol(amqp_port: int, stomp_port: int, stream_port: int) -> Arrivals:
+    """Publish in the stream protocol. MQTT clients can't read a stream."""
+    found: Arrivals = {}
+    url = f"amqp://127.0.0.1:{amqp_port}"
+    async with connect(url) as connection, connection.channel() as channel:
+        await channel.delete_queue(STREAM)
+        await channel.declare_queue(STREAM, arguments={"x-queue-type": "stream"})
+        client = await stream_client(stream_port, STREAM)
+        await client.do(frames.DeclarePublisher, 0, "", STREAM)
+        reader, listener = await amqp10_reader(amqp_port, STREAM), await stomp_client(stomp_port)
+        wish = {"destination": f"/amq/queue/{STREAM}", "ack": "client", "prefetch-count": "100"}
+        await listener.done("SUBSCRIBE", id="s", **wish)
+        readers = {
+            "1.0": reader,
+            "0-9-1": aiter(channel.consume(STREAM, offset="first")),
+            "stomp": listener,
+            "stream": client,
+        }
+        for number, (case, published) in enumerate(OF_STREAMS.items()):
+            await client.publish(0, [number], [published])
+            found[f"stream {case}"] = {
+                name: await next_fields(one) for name, one in readers.items()
+            }
+        client.drop()
+        reader.reset()
+        listener.reset()
+    return found
+
+
+async def through_exchange(
+    amqp_port: int, mqtt_port: int, stomp_port: int, stream_port: int
+) -> Arrivals:
+    """Publish in all other protocols."""
     found: Arrivals = {}
     url = f"amqp://127.0.0.1:{amqp_port}"
     async with connect(url) as connection, connection.channel() as channel:
@@ -268,32 +358,18 @@ async def cross(amqp_port: int, mqtt_port: int, stomp_port: int) -> Arrivals:
             await channel.declare_queue(name, arguments={"x-queue-type": kind})
             await channel.bind_queue(name, "amq.topic", KEY)
             if name.startswith("1.0"):
-                readers[name] = client = await amqp10_client(amqp_port)
-                await client.receive_from("/queues/" + name.replace(" ", "%20"))
-                await client.say(Flow(None, 1_000, 0, 1_000, 0, None, 1_000))
+                readers[name] = await amqp10_reader(amqp_port, name)
             else:
                 offset = "first" if kind == "stream" else None
                 readers[name] = aiter(channel.consume(name, offset=offset))
         subscriber, listener = await mqtt_client(mqtt_port, "in"), await stomp_client(stomp_port)
         await subscriber.subscribe(Wish(KEY, 1))
         await listener.done("SUBSCRIBE", destination=f"/topic/{KEY}", id="s")
+        readers |= {"mqtt": subscriber, "stomp": listener}
+        readers["stream"] = await stream_client(stream_port, "1.0 stream")
 
         async def read(case: str) -> None:
-            found[case] = arrived = {}
-            for name, reader in readers.items():
-                if name.startswith("1.0"):
-                    await reader.expect(Transfer)
-                    arrived[name] = fields_1_0(reader.payload)
-                else:
-                    got = await anext(reader)
-                    await got.ack()
-                    arrived[name] = fields_0_9_1(got)
-                arrived[name] = {k: x for k, x in arrived[name].items() if "stream-offset" not in k}
-            packet = await subscriber.hear()
-            if packet.qos:
-                await subscriber.say(PubAck(packet.packet_id))
-            arrived["mqtt"] = fields_mqtt(packet)
-            arrived["stomp"] = fields_stomp(await listener.message())
+            found[case] = {name: await next_fields(one) for name, one in readers.items()}
 
         sender = await amqp10_client(amqp_port)
         await sender.attach(f"/exchanges/amq.topic/{KEY}")
@@ -308,11 +384,14 @@ async def cross(amqp_port: int, mqtt_port: int, stomp_port: int) -> Arrivals:
         publisher, speaker = await mqtt_client(mqtt_port, "out"), await stomp_client(stomp_port)
         for case, (qos, given) in OF_MQTT.items():
             await publisher.say(Publish(KEY, b"b", qos, packet_id=qos, properties=given))
+            if qos:  # until then, RabbitMQ takes the same packet id for a duplicate
+                await publisher.hear()
             await read(f"mqtt {case}")
         for case, headers in OF_STOMP.items():
             await speaker.say("SEND", b"b", destination=f"/topic/{KEY}", **headers)
             await read(f"stomp {case}")
         others = (subscriber, listener, sender, publisher, speaker)
+        readers["stream"].drop()
         for client in (readers["1.0"], readers["1.0 stream"], *others):
             client.reset()
     return found

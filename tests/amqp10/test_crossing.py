@@ -18,7 +18,7 @@ ADDED = {
     # They keep what only AMQP 1.0 or MQTT has, for readers of that protocol.
     "0-9-1": ["header x-amqp-1.0*", "header x-mqtt-*"],
     # RabbitMQ drops these fields.
-    "mqtt": ["message_expiry", "user *array", "user x-list", "user *binary", "user x-message-id"],
+    "mqtt": ["message_expiry", "user *array", "user *list", "user *binary", "user x-message-id"],
     "stomp": [
         *("header *byte", "header *short", "header uint", "header timestamp"),
         *("header x-mqtt-*", "header x-number", "header x-opt-time"),
@@ -28,9 +28,14 @@ ADDED = {
 CHANGED = {
     # As from RabbitMQ 4.2: the name of the queue is where AMQP 0-9-1 sends a reply.
     ("1.0 uuid ids", "0-9-1", "reply_to"): "str 'r'",
+    ("stream uuid ids", "0-9-1", "reply_to"): "str 'r'",
     ("1.0 uuid ids", "stomp", "header reply-to"): "str '/reply-queue/r'",
+    ("stream uuid ids", "stomp", "header reply-to"): "str '/reply-queue/r'",
     # The same as from a queue.
     ("1.0 default header", "1.0 stream", "header 0"): "bool True",
+    ("1.0 default header", "stream", "header 0"): "bool True",
+    ("stream default header", "1.0", "header 0"): "bool True",
+    ("stream header", "0-9-1", "delivery_mode"): None,
     # RabbitMQ writes 20 decimal places.
     ("1.0 application-properties", "mqtt", "user float"): "str '1.5'",
     ("1.0 application-properties", "mqtt", "user double"): "str '2.5'",
@@ -39,9 +44,10 @@ CHANGED = {
     # MQTT has no field for the type, whichever protocol has set it.
     ("1.0 annotations", "mqtt", "user x-basic-type"): None,
     # The headers of STOMP are text.
-    ("1.0 application-properties", "stomp", "header binary"): None,
+    ("* application-properties", "stomp", "header binary"): None,
     # RabbitMQ writes `persistent:1` for a message that isn't persistent.
     ("0-9-1 bare", "stomp", "header persistent"): None,
+    ("stream header", "stomp", "header persistent"): None,
     ("mqtt bare", "stomp", "header persistent"): None,
 }
 
@@ -49,20 +55,23 @@ CHANGED = {
 @pytest.fixture(scope="module")
 def arrivals() -> Arrivals:
     async def run() -> Arrivals:
-        settings = {"mqtt.listen": "127.0.0.1:0", "stomp.listen": "127.0.0.1:0"}
+        settings = {f"{name}.listen": "127.0.0.1:0" for name in ("mqtt", "stomp", "stream")}
         async with cluster(1, loopback=True, settings=settings) as nodes:
             node = nodes._nodes[1]
-            return await cross(
-                node.address[1], node.mqtt_addresses[0][1], node.stomp_addresses[0][1]
-            )
+            others = node.mqtt_addresses, node.stomp_addresses, node.stream_addresses
+            return await cross(node.address[1], *(addresses[0][1] for addresses in others))
 
     return trio.run(run)
 
 
 @pytest.mark.parametrize("case", RABBITMQ)
 def test_a_message_arrives_as_from_rabbitmq(arrivals: Arrivals, case: str) -> None:
-    for reader in ("1.0", "1.0 stream", "0-9-1", "mqtt", "stomp"):
-        changed = {place[2]: one for place, one in CHANGED.items() if place[:2] == (case, reader)}
+    for reader in RABBITMQ[case].keys() - {"0-9-1 stream"}:
+        changed = {
+            field: one
+            for (cases, name, field), one in CHANGED.items()
+            if name == reader and fnmatch(case, cases)
+        }
         expected = {name: one for name, one in (RABBITMQ[case][reader] | changed).items() if one}
         found = {
             name: one
@@ -71,4 +80,5 @@ def test_a_message_arrives_as_from_rabbitmq(arrivals: Arrivals, case: str) -> No
         }
         assert expected == found, reader
     # RabbitMQ converts what it stores in a stream to AMQP 1.0, which loses some fields.
-    assert arrivals[case]["0-9-1"] == arrivals[case]["0-9-1 stream"]
+    if "0-9-1 stream" in RABBITMQ[case]:
+        assert arrivals[case]["0-9-1"] == arrivals[case]["0-9-1 stream"]

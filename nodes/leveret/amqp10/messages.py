@@ -110,6 +110,8 @@ class Converted(NamedTuple):
     to: str | None
     user_id: bytes | None
     subject: str | None = None
+    route: tuple[str, str] | None = None
+    """The exchange and routing key that its annotations name."""
 
 
 def converted(payload: bytes) -> Converted:
@@ -193,8 +195,8 @@ def _tail(
     is_encoded: bool,  # noqa: FBT001
     sizes: bytes,
     footer: bytes,
-) -> tuple[bytes, tuple[str | None, bytes | None, str | None]]:
-    """Return what follows the size of the body, and the address, user and subject in `head`."""
+) -> tuple[bytes, tuple[Any, ...]]:
+    """Return what follows the size of the body, and the fields of `Converted` from `to` on."""
     found: dict[int, Any] = {}
     kept = b""
     for code, at, start, end in sections(head):
@@ -210,11 +212,8 @@ def _tail(
     given = [*found.get(PROPERTIES, []), *[None] * 13]
     _read_properties(given, values, headers)
     for name, value in found.get(_APPLICATION, {}).items():
-        if not isinstance(name, str) or isinstance(value, list | dict):
-            raise broken(
-                "the name of an application property must be a string, and its value must have a "
-                "simple type"
-            )
+        if not isinstance(name, str):
+            raise broken("the name of an application property must be a string")
         if name not in _ORDERS and not _is_reserved(name) and len(name.encode()) <= _SHORT_MAX:
             put(headers, name, value)
     _read_annotations(found.get(_ANNOTATIONS, {}), values, headers)
@@ -235,10 +234,12 @@ def _tail(
             f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
         )
     _, user_id, to, subject = given[:4]
+    exchange, key = map(found.get(_ANNOTATIONS, {}).get, ("x-exchange", "x-routing-key"))
     return tail, (
         to if isinstance(to, str) else None,
         user_id if isinstance(user_id, bytes) else None,
         subject if isinstance(subject, str) else None,
+        (exchange, key) if isinstance(exchange, str) and isinstance(key, str) else None,
     )
 
 
@@ -307,10 +308,12 @@ def _read_annotations(
         elif name == "x-cc":
             put(headers, "CC", value)
         elif not _is_reserved(name):
+            is_property_too = name in headers
             put(headers, str(name), value)
             exact = encode(value)
             back = from_table(headers.get(name, OMITTED))
-            if (back is OMITTED or encode(back) != exact) and len(_EXACT + name) <= _SHORT_MAX:
+            is_needed = is_property_too or back is OMITTED or encode(back) != exact
+            if is_needed and len(_EXACT + name) <= _SHORT_MAX:
                 headers[_EXACT + name] = exact
 
 
@@ -411,7 +414,10 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[
     ]
     exchange, key = split_route(route)
     annotations: dict[object, object] = {}
+    bare = _kept(headers)
     for name, value in headers.items():
+        if bare is not None and name in bare[1] and to_table(bare[1][name]) == value:
+            continue  # it is an application property
         if name == "CC":
             annotations[Symbol("x-cc")] = from_table(value)
         elif name == "x-death":
@@ -431,7 +437,7 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[
     annotations[Symbol("x-exchange")] = exchange
     annotations[Symbol("x-routing-key")] = key
     kept = headers.get(SECTIONS)
-    if not isinstance(kept, bytes) or _kept(headers) is None:
+    if not isinstance(kept, bytes) or bare is None:
         kept = _bare(properties, headers)
     octets = section(_HEADER, header) + section(_ANNOTATIONS, annotations) + kept
     sizes, footer = _decoded(headers.get(_SIZES)), headers.get(_KEPT_FOOTER)
