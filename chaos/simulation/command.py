@@ -14,7 +14,7 @@ import click
 from chaos.simulation.faults import KINDS
 from chaos.simulation.fleet import Job, Summary, run_job, run_seeds, run_with_and_without
 from chaos.simulation.mutations import MUTATIONS, mutated
-from chaos.simulation.scenario import plan, simulate
+from chaos.simulation.scenario import simulate
 
 FALLBACK_SEEDS = 20
 """How many seeds are tried for a mistake that its known seeds do not find any more."""
@@ -48,6 +48,7 @@ def _kinds(text: str) -> tuple[str, ...]:
 @click.option("--seeds", default="0-19", show_default=True, help="Run these seeds.")
 @click.option("--faults", default="", help="Draw from these faults only, such as kill,isolate.")
 @click.option("--nodes", type=int, help="Nodes of each cluster, instead of mostly three.")
+@click.option("--amqp10", is_flag=True, help="Let the clients of queues use AMQP 1.0.")
 @click.option("--mutation", default="", help="Plant this known mistake first.")
 @click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes at a time.")
 @click.option("--trace", is_flag=True, help="Print all events and logs; for one seed.")
@@ -57,6 +58,7 @@ def sim(
     seeds: str,
     faults: str,
     nodes: int | None,
+    amqp10: bool,  # noqa: FBT001
     mutation: str,
     jobs: int,
     trace: bool,  # noqa: FBT001 - click gives it by name
@@ -66,14 +68,15 @@ def sim(
 
     Prints a line a seed, and at the end PASS or FAIL. The same seed gives the same run.
     """
-    kinds = _kinds(faults)
+    kinds, simulator = _kinds(faults), "amqp10" if amqp10 else "nodes"
     if mutation and mutation not in MUTATIONS:
         raise click.BadParameter(f"{mutation!r} is none of {', '.join(MUTATIONS)}")
     if trace or history:
         if seed is None:
             raise click.BadParameter("--trace and --history are for one --seed")
         with mutated(mutation):
-            result = simulate(plan(seed, kinds=kinds, nodes=nodes), show=print if trace else None)
+            job = Job(seed, kinds, nodes, simulator=simulator)
+            result = simulate(job.plan, show=print if trace else None)
         if history:
             for line in result.history.lines():
                 print(line)
@@ -81,7 +84,7 @@ def sim(
             print(f"  {problem}")
         sys.exit(1 if result.problems else 0)
     chosen = _seeds(seeds) if seed is None else range(seed, seed + 1)
-    wanted = [Job(number, kinds, nodes, mutation) for number in chosen]
+    wanted = [Job(number, kinds, nodes, mutation, simulator) for number in chosen]
     processes = max(1, min(jobs, len(wanted)))
     began_s = time.monotonic()
     failed: list[Summary] = []
@@ -103,6 +106,7 @@ def sim(
         for name, value in (("faults", faults), ("nodes", nodes), ("mutation", mutation))
         if value
     )
+    options += " --amqp10" if amqp10 else ""
     for summary in failed:
         print(f"replay: python -m chaos sim --seed {summary.seed}{options} --trace")
     counts = " ".join(f"{name}={count:,}" for name, count in sorted(total.items()))

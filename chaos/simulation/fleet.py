@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 from chaos.simulation.faults import KINDS
 from chaos.simulation.mutations import mutated
 from chaos.simulation.raft import SimulationFailed, run_seed
-from chaos.simulation.scenario import plan, simulate
+from chaos.simulation.scenario import Plan, plan, simulate
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ class Job:
     """A seed to run.
 
     kinds: faults to draw from. nodes: how many, instead of drawing. mutation: a planted mistake.
-    simulator: "nodes", or "engines" for consensus alone.
+    simulator: "nodes"; "amqp10" for nodes with clients of AMQP 1.0; "engines" for consensus alone.
     """
 
     seed: int
@@ -40,6 +40,12 @@ class Job:
     nodes: int | None = None
     mutation: str = ""
     simulator: str = "nodes"
+
+    @property
+    def plan(self) -> Plan:
+        """What the seed means."""
+        drawn = plan(self.seed, kinds=self.kinds, nodes=self.nodes)
+        return replace(drawn, has_amqp10=self.simulator == "amqp10")
 
 
 @dataclass(frozen=True)
@@ -84,7 +90,7 @@ def run_seeds(
 
 def run_job(job: Job) -> Summary:
     """Run one seed."""
-    planned = plan(job.seed, kinds=job.kinds, nodes=job.nodes)
+    planned = job.plan
     began_s = time.process_time()
     problems: tuple[str, ...]
     trace, simulated_s, counts = "", 0.0, Counter[str]()

@@ -40,7 +40,8 @@ class Mutation:
     """A mistake.
 
     kinds: the faults that it takes; with all of them it is found too, but later.
-    simulator: which one finds it: "nodes"; or "engines" (`chaos.simulation.raft`), which runs four
+    simulator: which one finds it: "nodes"; "amqp10", the same with clients of AMQP 1.0;
+        "engines" (`chaos.simulation.raft`), which runs four
         times as much of consensus in the same time and nothing else; or "scene", where it takes
         so many coincidences that a test of its own plays them.
     seeds: some that find it, the quickest first.
@@ -330,6 +331,18 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Edit(_STREAM + "_behind_too_much", "behind = sequence", "behind = sequence + 1"),
         kinds=_LEADERS,
         seeds=(45, 24),
+    ),
+    "released-is-removed": Mutation(
+        "a queue removes a message that a consumer of AMQP 1.0 has released",
+        Edit("leveret.amqp10.outcomes:outcome_of", "return RELEASED", 'return Outcome("ack")'),
+        simulator="amqp10",
+        seeds=(4, 6),
+    ),
+    "always-first-acquirer": Mutation(
+        "a redelivery in AMQP 1.0 says that nobody has acquired the message before",
+        Edit("leveret.amqp10.messages:octets_of", "is_known = redelivered or", "is_known ="),
+        simulator="amqp10",
+        seeds=(4, 6),
     ),
     "duplicates-stay-in-a-chunk": Mutation(
         "a chunk that begins with duplicates is stored as a whole",

@@ -16,6 +16,7 @@ from chaos.checkers.linear import linearizable
 from chaos.checkers.streams import streams
 from chaos.history import Deliver, Event, Fault, History, Publish, Replica, counts_of
 from chaos.simulation import placements, removals
+from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.chunks import ChunkClients, draw_chunks
 from chaos.simulation.faults import KINDS, Nemesis, Planned, draw
 from chaos.simulation.network import Weather
@@ -53,6 +54,7 @@ class Plan:
     placement: where copies move while faults happen; None: all nodes have all, or they stay.
     has_written: whether the queue `WRITTEN` doesn't wait for disks. It shares its log with the
         other queue, which must keep all promises.
+    has_amqp10: whether the clients of the queues use AMQP 1.0 instead of AMQP 0-9-1.
     """
 
     seed: int
@@ -68,6 +70,7 @@ class Plan:
     installs: tuple[Install, ...] = ()
     placement: placements.Placement | None = None
     has_written: bool = False
+    has_amqp10: bool = False
 
     @property
     def has_chunks(self) -> bool:
@@ -213,7 +216,7 @@ def judge(events: Sequence[Event]) -> Iterator[str]:
 
 async def _play(world: World, plan: Plan, history: History) -> list[str]:
     """Play a run in its world; return what went wrong in ways that no checker sees."""
-    clients = Clients(world, history)
+    clients = (Amqp10Clients if plan.has_amqp10 else Clients)(world, history)
     for step in plan.installs:
         if not step.at_s:
             world.hosts[NodeId(step.node)].newest_format = step.newest_format

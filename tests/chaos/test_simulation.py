@@ -71,6 +71,13 @@ def test_a_drain_waits_for_what_was_delivered_to_a_client_that_was_switched_off(
     assert {0} == {event.count for event in history.events if isinstance(event, Depth)}
 
 
+def test_clients_of_amqp_1_0_get_the_same_promises() -> None:
+    _, text = chaos("sim", "--amqp10", "--seeds", "6-7")
+
+    assert text.splitlines()[-1].startswith("PASS seeds=2 failed=0 ")
+    assert "redelivered=" in text
+
+
 def test_no_seed_breaks_a_promise() -> None:
     _, text = chaos("sim", "--seeds", SEEDS)
 
