@@ -23,18 +23,21 @@ NAMES = """
 celery:
     Celery SERIES Signature Task VERSION VERSION_BANNER bugreport chain chord chunks
     current_app current_task group maybe_signature registry shared_task signature subtask
-    uuid version_info version_info_t xmap xstarmap
+    uuid version_info version_info_t xmap xstarmap execute local log maybe_patch_concurrency
+    messaging
 celery._state:
     current_app current_task get_current_app get_current_task set_default_app
 celery.app:
     AppPickler Celery app_or_default bugreport default_app disable_trace enable_trace
     pop_current_task push_current_task shared_task
+celery.app.amqp:
+    AMQP Queues task_message
 celery.app.base:
     Celery
 celery.app.control:
     Control Inspect flatten_reply
 celery.app.log:
-    TaskFormatter
+    Logging TaskFormatter
 celery.app.registry:
     TaskRegistry
 celery.app.routes:
@@ -43,6 +46,8 @@ celery.app.task:
     Context Task
 celery.app.trace:
     LOG_FAILURE LOG_RECEIVED LOG_RETRY LOG_SUCCESS build_tracer task_has_custom
+celery.app.utils:
+    Settings
 celery.apps.beat:
     Beat
 celery.apps.worker:
@@ -61,13 +66,13 @@ celery.concurrency.asynpool:
 celery.contrib.abortable:
     AbortableAsyncResult AbortableTask ABORTED
 celery.contrib.django.task:
-    DjangoTask
+    DjangoTask Task transaction
 celery.contrib.rdb:
     Rdb debugger set_trace
 celery.contrib.testing.worker:
-    TestWorkController start_worker
+    TestWorkController WORKER_LOGLEVEL setup_app_for_worker start_worker
 celery.events:
-    EventReceiver
+    Event EventDispatcher EventReceiver
 celery.events.snapshot:
     Polaroid evcam
 celery.events.state:
@@ -81,6 +86,14 @@ celery.exceptions:
     Reject Retry SecurityError SecurityWarning SoftTimeLimitExceeded TaskError
     TaskPredicate TaskRevokedError Terminated TimeLimitExceeded TimeoutError
     WorkerLostError WorkerShutdown WorkerTerminate reraise
+celery.execute:
+    send_task
+celery.fixups.django:
+    FixupWarning
+celery.log:
+    get_default_logger redirect_stdouts_to_logger setup_logging_subsystem
+celery.messaging:
+    establish_connection
 celery.local:
     PromiseProxy Proxy
 celery.platforms:
@@ -150,6 +163,8 @@ kombu.entity:
     Exchange Queue
 kombu.exceptions:
     ContentDisallowed DecodeError EncodeError KombuError OperationalError
+kombu.messaging:
+    Consumer Producer
 kombu.serialization:
     dumps loads register unregister
 kombu.utils.encoding:
@@ -310,7 +325,7 @@ def test_a_tool_may_wrap_each_run_of_a_task(app, monkeypatch):
         return left + right
 
     assert 3 == add.apply((1, 2)).get()
-    assert [("add", [1, 2])] == seen
+    assert [("add", (1, 2))] == seen
 
 
 def test_a_debugger_lets_somebody_look_into_a_task(monkeypatch):

@@ -15,7 +15,8 @@ A worker is started by `leveret worker -A proj`.
 
 from typing import Final, NamedTuple
 
-from . import registry
+# Not in `__all__`: `import *` would replace a program's own `log`.
+from . import execute, local, log, messaging, registry  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
 from .canvas import (
     chain,
@@ -57,6 +58,11 @@ __version__ = "5.6.3"
 VERSION_BANNER: Final = f"{__version__} (leveret)"
 SERIES: Final = "leveret"
 
+
+def maybe_patch_concurrency(*_: object, **__: object) -> None:
+    """Do nothing: the pools "gevent" and "eventlet" are threads here, so they need no patches."""
+
+
 __all__ = [
     "SERIES",
     "VERSION",
@@ -82,6 +88,7 @@ __all__ = [
     "current_task",
     "group",
     "install_as_celery",
+    "maybe_patch_concurrency",
     "maybe_signature",
     "periodic_task",
     "registry",

@@ -227,6 +227,10 @@ class Configuration(MutableMapping[str, Any]):
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
+    def find_value_for_key(self, name: str, namespace: str = "celery") -> Any:
+        """Return a setting by the two parts of its name, such as "extended" and "result"."""
+        return self.get(f"{namespace}_{name}".lower(), self.get(name.lower()))
+
     def is_set(self, name: str) -> bool:
         """Whether somebody has set it."""
         self._load()

@@ -47,7 +47,11 @@ def apply(
     if isinstance(task, chord):
         return _chord(task, args, kwargs)
     whole = task.clone(args, kwargs)
-    return cast("AnyResult", whole.type.apply(whole.args, whole.kwargs, **whole.options))
+    call = whole.args, whole.kwargs
+    if whole.app.conf.task_always_eager:  # a test is to find what a worker would get
+        with suppress(TypeError, ValueError):
+            call = as_received(whole.app, whole.type, *call, whole.options)
+    return cast("AnyResult", whole.type.apply(*call, **whole.options))
 
 
 def _members(
@@ -127,12 +131,7 @@ def run_here(
     *,
     throw: bool,
 ) -> EagerResult[Any]:
-    """Run a call to its end in this place, as a worker would: retries, then its callbacks.
-
-    The arguments go through the serializer first, so that a test finds what a worker would get.
-    """
-    with suppress(TypeError, ValueError):  # as in Celery, `apply` also takes other objects
-        args, kwargs = as_received(app, task, args, kwargs, options)
+    """Run a call to its end in this place, as a worker would: retries, then its callbacks."""
     names = options.get("stamped_headers")
     request = Request(
         task=task.name,

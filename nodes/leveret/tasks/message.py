@@ -433,6 +433,9 @@ def _addressed(request: Request, properties: Properties) -> Request:
     request.correlation_id = properties.correlation_id or request.id
     request.priority = properties.priority or 0
     request.sent = properties
+    for name, value in request.headers.items():  # as in Celery, `vars(request)` has them, too
+        if not hasattr(Request, name) and name not in _OTHER_NAMES:
+            vars(request).setdefault(name, value)
     return request
 
 

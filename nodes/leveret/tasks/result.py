@@ -279,7 +279,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def forget(self) -> None:
         """Drop what is known here of the task, and of those before it."""
-        self.app.replies.forget(self.id)
+        self.app.forget_result(self.id)
         if self.parent is not None:
             self.parent.forget()
 
@@ -407,6 +407,10 @@ class ResultSet(ResultBase, Generic[T]):
         """Whether one raised."""
         return any(result.failed() for result in self.results)
 
+    def _failed_join_report(self) -> Iterator[AnyResult]:
+        """Yield the results that have failed. It is private in Celery too, but backends use it."""
+        return (result for result in self.results if result.failed())
+
     def completed_count(self) -> int:
         """How many gave a value."""
         return sum(result.successful() for result in self.results)
@@ -527,6 +531,9 @@ class GroupResult(ResultSet[T]):
             return (self.id, self.results, self.parent) == (other.id, other.results, other.parent)
         return self.id == other if isinstance(other, str) else NotImplemented
 
+    def __bool__(self) -> bool:
+        return True  # also if it is empty: `restore` returns None for an unknown group
+
     def __hash__(self) -> int:  # type: ignore[override]  # a set has none
         return hash(self.id)
 
@@ -626,6 +633,10 @@ class EagerResult(AsyncResult[T]):
         if callback is not None:
             callback(self.id, value)
         return value
+
+    def ready(self) -> bool:
+        """Return True, even if the task has raised `Ignore`."""
+        return True
 
     def forget(self) -> None:
         """There is nothing to drop."""

@@ -6,12 +6,13 @@ stays as it is.
 
 from __future__ import annotations
 
+import copy
 import fnmatch
 import importlib
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 from uuid import uuid4
 
 from .exceptions import ImproperlyConfigured, QueueNotFound
@@ -20,8 +21,34 @@ if TYPE_CHECKING:
     from .configuration import Configuration
 
 
+class _Entity:
+    """What queues and exchanges have in common: they work through a channel of `kombu`."""
+
+    channel: Any = None
+
+    def bind(self, channel: Any) -> Self:
+        """Return a copy whose methods use a channel, or a connection."""
+        bound = copy.copy(self)
+        bound.channel = channel
+        return bound
+
+    __call__ = maybe_bind = bind
+
+    def _channel(self, given: Any = None) -> Any:
+        found = given or self.channel
+        if found is None:
+            raise ImproperlyConfigured(
+                "this method needs a channel: call bind(channel) first, and use what it returns"
+            )
+        return getattr(found, "default_channel", found)
+
+    def declare(self, *_: object, channel: Any = None, **__: object) -> None:
+        """Create it in the broker. A queue is created with its exchanges and bindings."""
+        self._channel(channel).declare(self)
+
+
 @dataclass
-class Exchange:
+class Exchange(_Entity):
     """An exchange, as kombu's.
 
     delivery_mode: taken, but a task's message is persistent unless the task or the setting
@@ -42,6 +69,10 @@ class Exchange:
 
     def __hash__(self) -> int:
         return hash(self.name)
+
+    def delete(self, *_: object, **__: object) -> None:
+        """Delete the exchange."""
+        self._channel().exchange_delete(self.name)
 
 
 _LIMITS: Final = {
@@ -74,7 +105,7 @@ class binding:  # noqa: N801 - kombu's name
 
 
 @dataclass
-class Queue:
+class Queue(_Entity):
     """A queue and what binds it, as kombu's.
 
     exchange: may be given by its name. routing_key: of its binding, and of what is sent to it
@@ -104,6 +135,8 @@ class Queue:
     consumer_arguments: Mapping[str, Any] | None = None
     no_ack: bool = False
     """Accepted, but workers always acknowledge tasks."""
+    no_declare: bool = False
+    """Accepted, but workers always declare their queues."""
 
     def __post_init__(self) -> None:
         given: object = self.exchange
@@ -126,6 +159,29 @@ class Queue:
     def arguments(self) -> dict[str, Any]:
         """What it is declared with."""
         return _declared_with(self)
+
+    def queue_declare(self, *_: object, passive: bool = False, channel: Any = None) -> Any:
+        """Create the queue without its bindings, or only look at it; return its name and counts."""
+        return self._channel(channel).queue_declare(
+            self.name,
+            passive=passive,
+            durable=self.durable,
+            exclusive=self.exclusive,
+            auto_delete=self.auto_delete,
+            arguments=self.arguments,
+        )
+
+    def get(self, no_ack: bool | None = None, **_: object) -> Any:  # noqa: FBT001 - as in kombu
+        """Return the next message, or None if the queue is empty."""
+        return self._channel().basic_get(self.name, self.no_ack if no_ack is None else no_ack)
+
+    def purge(self, *_: object, **__: object) -> int:
+        """Delete the waiting messages, and return how many there were."""
+        return int(self._channel().queue_purge(self.name))
+
+    def delete(self, *_: object, **options: bool) -> int:
+        """Delete the queue, and return how many messages were in it."""
+        return int(self._channel().queue_delete(self.name, **options))
 
 
 class Broadcast(Queue):

@@ -59,10 +59,18 @@ class Ended:
         return self.state == states.FAILURE
 
 
-class ExceptionInfo:
+class _Replaceable:
+    """A base class that `install_as_celery` can replace. Python doesn't allow that for `object`."""
+
+
+class ExceptionInfo(_Replaceable):
     """The `einfo` of hooks and signals. `traceback` is the text, and `tb` is the object."""
 
     internal = False
+    # Here, so that they hide the read-only properties of billiard's class.
+    exception: Any = None
+    type: Any = None
+    exc_info: Any = None
 
     def __init__(self, exception: BaseException, text: str) -> None:
         self.exception = exception

@@ -13,6 +13,7 @@ any other, but in the handlers of a start, which may decide that there is none.
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 import weakref
@@ -179,7 +180,16 @@ class Once(Signal):
     def send(self, sender: object = None, **said: object) -> list[tuple[Handler, object]]:
         handlers = self._handlers(sender)
         self.receivers = ()
-        return [(handler, handler(sender, **said)) for handler in handlers]
+        return [(handler, self._call(handler, sender, said)) for handler in handlers]
+
+    def _call(self, handler: Handler, sender: object, said: dict[str, object]) -> object:
+        """Pass Celery's keyword arguments, or only the sender if the handler doesn't take them."""
+        named = {"signal": self, "sender": sender, "source": getattr(sender, "conf", None), **said}
+        try:
+            inspect.signature(handler).bind(**named)
+        except (TypeError, ValueError):
+            return handler(sender, **said)
+        return handler(**named)
 
 
 # Of who calls. sender: the task's name.

@@ -164,7 +164,9 @@ class Signature(dict[str, Any]):
         **more: Any,
     ) -> None:
         del type, subtask_type  # the task's name, and this class, say as much
+        size = None
         if isinstance(task, Mapping):
+            size = task.get("chord_size")
             args, kwargs, options = task.get("args"), task.get("kwargs"), task.get("options")
             immutable, task = bool(task.get("immutable")), task.get("task")
         super().__init__(
@@ -175,6 +177,8 @@ class Signature(dict[str, Any]):
             subtask_type=self.subtask_type,
             immutable=immutable,
         )
+        if size is not None:
+            self["chord_size"] = size
         self._app: Any = app if app is not None else getattr(task, "_app", None)
 
     @classmethod
@@ -463,8 +467,10 @@ subtask = signature
 
 def maybe_signature(d: Any, app: Caller | None = None, clone: bool = False) -> Any:  # noqa: FBT001, FBT002 - as in Celery
     """Return the signature that a value tells; None stays None. clone: return a copy."""
-    if d is None:
-        return None
+    if d is None or (
+        not isinstance(d, Mapping | str) and not isinstance(getattr(d, "name", ""), str)
+    ):
+        return d  # as in Celery, a test's mock of a signature stays as it is
     found = d if isinstance(d, Signature) and not clone else signature(d, app=app)
     if app is not None:
         found._app = app

@@ -8,17 +8,19 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from types import ModuleType
 from typing import Final
+
+from .running import ExceptionInfo
 
 log = logging.getLogger("leveret.tasks")
 
 AS_CELERY: Final = "LEVERET_AS_CELERY"
 """The environment variable by which the processes that a worker starts hear of it."""
 _HERE: Final = str(__package__)
-_PLACES: Final = {"celery": _HERE, "kombu": f"{_HERE}.kombu"}
+_PLACES: Final = {"celery": _HERE, "kombu": f"{_HERE}.kombu", "billiard": f"{_HERE}.billiard"}
 
 
 class _Finder(MetaPathFinder, Loader):
@@ -69,9 +71,10 @@ def install_as_celery(*, kombu: bool = True) -> None:
     if any(isinstance(one, _Finder) and one.names == names for one in sys.meta_path):
         return
     sys.meta_path[:] = [one for one in sys.meta_path if not isinstance(one, _Finder)]
+    _stand_in_for_billiard()
     sys.meta_path.insert(0, _Finder(names))
     os.environ[AS_CELERY] = ",".join(sorted(names))
-    before = [name for name in sys.modules if name.partition(".")[0] in _PLACES]
+    before = [name for name in sys.modules if name.partition(".")[0] in {"celery", "kombu"}]
     if any(not str(sys.modules[name].__name__).startswith(_HERE) for name in before):
         log.warning(
             "Celery was imported before install_as_celery(), so some modules will keep using "
@@ -79,6 +82,17 @@ def install_as_celery(*, kombu: bool = True) -> None:
         )
     for name in before:
         del sys.modules[name]
+
+
+def _stand_in_for_billiard() -> None:
+    """Make programs recognize our exceptions and `einfo` by billiard's classes, as Celery's."""
+    if PathFinder.find_spec("billiard") is None:
+        sys.meta_path.insert(0, _Finder(frozenset({"billiard"})))
+        return
+    ours = importlib.import_module(f"{_PLACES['billiard']}.exceptions")
+    for module in ("billiard", "billiard.exceptions"):
+        vars(importlib.import_module(module)).update({n: getattr(ours, n) for n in ours.__all__})
+    ExceptionInfo.__bases__ = (importlib.import_module("billiard.einfo").ExceptionInfo,)
 
 
 def install_if_wanted() -> None:

@@ -150,7 +150,7 @@ class Task(Runnable[P, R, T]):
         options.update((name, value) for name, value in given.items() if value is not None)
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
-            as_received(self.app, self, args, kwargs, options)  # fails as a real call would
+            args, kwargs = as_received(self.app, self, args, kwargs, options)
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
         if self.app.has_own_send_task:
             options.setdefault("ignore_result", self.ignores_result(self.app.conf))
@@ -347,10 +347,11 @@ _APPLY_ASYNC: Final = Task.apply_async
 
 
 def class_of(
-    function: Callable[..., Any], base: type[Task[..., Any, Any]]
+    function: Callable[..., Any], base: type[Task[..., Any, Any]], options: Mapping[str, Any]
 ) -> type[Task[..., Any, Any]]:
     """Return a class for a function's task: programs name loggers by it, and keep things in it."""
-    of = {"__module__": function.__module__, "__doc__": function.__doc__}
+    of = {name: value for name, value in options.items() if not callable(value)}
+    of |= {"__module__": function.__module__, "__doc__": function.__doc__}
     make: Callable[..., type[Task[..., Any, Any]]] = type(base)
     return make(function.__name__, (base,), of)
 
@@ -364,7 +365,7 @@ def made(function: Callable[..., Any], options: Mapping[str, Any]) -> Task[..., 
     if options.get("pydantic"):
         function = validating(function, options)
     base: type[Task[..., Any, Any]] = options.pop("base")
-    kind = class_of(function, base)
+    kind = class_of(function, base, {n: v for n, v in options.items() if n != "bind"})
     task = kind.__new__(kind)
     task.name = options.pop("name")
     task.run = partial(function, task) if options.pop("bind", False) else function

@@ -34,7 +34,7 @@ from leveret.tasks import App, signals
 from leveret.tasks.app import ALSO, URLS
 from leveret.tasks.beat import Beat
 from leveret.tasks.endpoint.native import patient
-from leveret.tasks.endpoint.urls import DJANGO_DB, check_backend, store_of
+from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, check_backend, store_of
 from leveret.tasks.finding import place_of
 from leveret.tasks.worker import Worker
 from leveret.tasks.worker.pools import PROCESSES, THREADS
@@ -304,6 +304,7 @@ def beat_command(
     with held_by(pid_path, os.getpid()), in_words():
         with of_the_project():
             app.import_modules()
+        broker_urls(app.conf.broker_url)  # refuses `memory://`, which no worker could reach
         beat = Beat(app)
         for entry in beat.entries if beat.service is None else ():
             say(f"  {entry.name}: {entry.task} {entry.schedule!r}")
@@ -408,6 +409,7 @@ def _banner(made: Worker, *, pool: str, beat: bool) -> str:
 
 def _warn(app: App, *, pool: str) -> None:
     """Tell of settings that do not do what somebody expects of them."""
+    broker_urls(app.conf.broker_url)  # refuses `memory://`, which no other process could reach
     store = store_of(app.conf.result_backend)
     if store is not None:
         if store == DJANGO_DB:

@@ -47,8 +47,10 @@ from leveret.tasks.stamps import stamp
 from leveret.tasks.standard import STANDARD
 from leveret.tasks.task import Task, class_of, made
 from leveret.tasks.timetable import Timetable
-from leveret.tasks.utils.log import get_logger
 from leveret.tasks.workflows import Flow, Workflow
+
+from .amqp import AMQP
+from .log import Logging
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -150,7 +152,7 @@ class App(Producer):
         _apps.add(self)
         self.control = Control(self)
         self.timetable = Timetable(self)
-        self.events = Events(self.conf)
+        self.events = Events(self)
         self.namespace = namespace
         self.cleanups: list[Callable[[], object]] = []
         """What removes old results from other places than the broker."""
@@ -163,6 +165,8 @@ class App(Producer):
         """Sent when the schedule is first needed: the place for `add_periodic_task`."""
         self.on_after_finalize = Once("on_after_finalize")
         """Sent when the modules with tasks are imported."""
+        self.on_after_fork = Once("on_after_fork")
+        """Sent in each new process for tasks."""
         self.user_options: defaultdict[str, set[Any]] = defaultdict(set)
         """Options of click under "worker", which `leveret worker` passes to the bootsteps."""
         self._annotated: set[str] = set()
@@ -231,7 +235,8 @@ class App(Producer):
         """Change the class of tasks to `app.Task`, unless they have chosen their own."""
         for task in tasks:
             if task.has_default_class and type(task).__base__ is not self.task_cls:
-                task.__class__ = class_of(task.__wrapped__, self.task_cls)
+                options = {n: v for n, v in vars(type(task)).items() if not n.startswith("_")}
+                task.__class__ = class_of(task.__wrapped__, self.task_cls, options)
                 task.__init__()  # type: ignore[misc]  # as for a task that is made of this class
 
     def _annotate_shared(self) -> None:
@@ -298,17 +303,10 @@ class App(Producer):
         """Results by the methods of Celery's backends."""
         return self.broker_backend
 
-    @property
-    def amqp(self) -> SimpleNamespace:
-        """The queues by their names, where programs look for them."""
-        routes = self.routes
-
-        def route(options: Any, name: str, args: Any = (), kwargs: Any = None) -> dict[str, Any]:
-            found = routes.options(name, args, kwargs or {}, options)
-            return {**found, "queue": routes.route(found).queue}
-
-        queues = {"queues": routes.queues, "default_queue": routes.default}
-        return SimpleNamespace(router=SimpleNamespace(route=route, **queues), **queues)
+    @cached_property
+    def amqp(self) -> AMQP:
+        """The queues and routes, where programs look for them."""
+        return AMQP(self)
 
     @property
     def current_task(self) -> Any:
@@ -317,10 +315,10 @@ class App(Producer):
 
     current_worker_task = current_task
 
-    @property
-    def log(self) -> SimpleNamespace:
-        """Where programs look for the loggers."""
-        return SimpleNamespace(get_default_logger=get_logger)
+    @cached_property
+    def log(self) -> Logging:
+        """Sets up the log, for programs that run a worker or a scheduler themselves."""
+        return Logging(self)
 
     @property
     def producer_pool(self) -> SimpleNamespace:

@@ -1,13 +1,18 @@
-"""A formatter for the log of tasks, as programs import it from `celery.app.log`."""
+"""`app.log`, and a formatter for the log of tasks, as in `celery.app.log`."""
 
 from __future__ import annotations
 
 import logging
+import sys
+from typing import Any, Final
 
+from leveret.tasks import signals
 from leveret.tasks.current import running
-from leveret.tasks.utils.log import ColorFormatter
+from leveret.tasks.utils.log import ColorFormatter, LoggingProxy, get_logger, mlevel, task_logger
 
-__all__ = ["TaskFormatter"]
+__all__ = ["Logging", "TaskFormatter"]
+
+FORMAT: Final = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
 
 
 class TaskFormatter(ColorFormatter):
@@ -24,3 +29,43 @@ class TaskFormatter(ColorFormatter):
         for name, value in (("task_id", now and now[1].id), ("task_name", now and now[1].task)):
             record.__dict__.setdefault(name, value or "???")
         return super().format(record)
+
+
+class Logging:
+    """Sets up the log of a program that doesn't run `leveret worker` or `leveret beat`."""
+
+    def __init__(self, app: Any) -> None:
+        self.app = app
+
+    def get_default_logger(self, name: str = "celery", **_: object) -> logging.Logger:
+        """Return a logger."""
+        return get_logger(name)
+
+    def setup_logging_subsystem(
+        self, loglevel: int | str | None = None, logfile: str | None = None, **_: object
+    ) -> None:
+        """Set the level, and add a handler if there is none, unless `setup_logging` does this."""
+        level, form = mlevel(loglevel) or logging.WARNING, self.app.conf.worker_log_format or FORMAT
+        said = {"loglevel": level, "logfile": logfile, "format": form, "colorize": False}
+        if signals.setup_logging.send(**said):
+            return
+        logging.basicConfig(filename=logfile, format=form)
+        logging.getLogger().setLevel(level)
+        signals.after_setup_logger.send(logger=logging.getLogger(), **said)
+        signals.after_setup_task_logger.send(logger=task_logger, **said)
+
+    setup = setup_logging_subsystem
+
+    def redirect_stdouts_to_logger(
+        self,
+        logger: logging.Logger,
+        loglevel: int | str | None = None,
+        *,
+        stdout: bool = True,
+        stderr: bool = True,
+    ) -> LoggingProxy:
+        """Send everything that the program prints to a logger."""
+        proxy: Any = LoggingProxy(logger, loglevel)
+        sys.stdout = proxy if stdout else sys.stdout
+        sys.stderr = proxy if stderr else sys.stderr
+        return proxy  # type: ignore[no-any-return]  # `sys` wants a whole file

@@ -6,17 +6,19 @@ called, but a worker doesn't write to it.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.tasks import content, states
-from leveret.tasks.configuration import named
+from leveret.tasks.calls.planning import ACCUMULATE
+from leveret.tasks.canvas import leaves
 from leveret.tasks.current import current_task
-from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
-from leveret.tasks.exceptions import TaskRevokedError, TimeoutError, rebuilt  # noqa: A004
+from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError, rebuilt  # noqa: A004
 from leveret.tasks.result import result_from_tuple
 from leveret.tasks.running import told
+from leveret.tasks.signature import Signature, signature
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -127,14 +129,36 @@ class Backend:
         return self.store_result(task_id, meta, states.STARTED)
 
     def mark_as_done(self, task_id: str, result: Any, request: Any = None, **_: Any) -> None:
-        """Store a task's value."""
+        """Store a task's value. If `request` belongs to a chord, the chord gets the value, too."""
         self.store_result(task_id, result, states.SUCCESS, request=request)
+        if getattr(request, "chord", None):
+            self.on_chord_part_return(request, states.SUCCESS, result)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Give a chord the value of one of its tasks through a worker, or make the chord fail."""
+        if state != states.SUCCESS:
+            error = ChordError(f"Dependency {request.id} raised {result!r}")
+            for task in leaves(signature(request.chord, app=self.app)):
+                self.chord_error_from_stack(task, error)
+            return
+        index = request.group_index
+        if index is None:  # as in Celery, such a value comes last in the list
+            index = request.chord["chord_size"] + zlib.crc32(request.id.encode())
+        place = {"chord": request.chord, "group_id": request.group, "group_index": index}
+        part = Signature(ACCUMULATE, (result,), {"index": 0}, place, app=self.app)
+        part.apply_async(ignore_result=True, add_to_parent=False)
+
+    def chord_error_from_stack(self, callback: Any, exc: Any = None) -> None:
+        """Store why the body of a chord doesn't run."""
+        self.mark_as_failure(callback.id, exc)
 
     def mark_as_failure(
         self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **_: Any
     ) -> None:
-        """Store why a task failed."""
+        """Store why a task failed. If `request` belongs to a chord, the chord fails, too."""
         self.store_result(task_id, exc, states.FAILURE, traceback=traceback, request=request)
+        if getattr(request, "chord", None):
+            self.on_chord_part_return(request, states.FAILURE, exc)
 
     def mark_as_retry(
         self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **_: Any
@@ -181,7 +205,7 @@ class Backend:
         self._forget(task_id)
 
     def _forget(self, task_id: str) -> None:
-        self.app.replies.forget(task_id)
+        self.app.forget_result(task_id)
 
     # Groups
 
@@ -191,8 +215,6 @@ class Backend:
 
     def _save_group(self, group_id: str, result: Any) -> Any:
         self.app.keep_result(group_id, None if result is None else result.as_tuple(), SAVED)
-        if store_of(self.app.conf.result_backend) == DJANGO_DB:
-            named("leveret.tasks.django.worker:store_group")(self.app, group_id, result)
         return result
 
     def restore_group(self, group_id: str, **_: object) -> Any:
@@ -200,7 +222,9 @@ class Backend:
         return (self._restore_group(group_id) or {}).get("result")
 
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
-        found = self.app.look_up(group_id).result
+        tables = self.app.tables
+        found = tables and tables.saved_group(self.app.conf, group_id)
+        found = found or self.app.look_up(group_id).result
         is_group = isinstance(found, list | tuple)
         return {"result": result_from_tuple(found, self.app)} if is_group else None
 

@@ -12,8 +12,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
@@ -22,8 +24,10 @@ import trio
 from leveret.client import AccessRefused, ClientError, ConnectionClosed, Properties
 from leveret.tasks import clock, states
 from leveret.tasks.calls import unique
+from leveret.tasks.calls.planning import gathering
 from leveret.tasks.calls.publishing import noted, sent_events
 from leveret.tasks.endpoint import keys
+from leveret.tasks.endpoint.awaiting import in_thread
 from leveret.tasks.endpoint.batch import Batch, Outgoing
 from leveret.tasks.endpoint.native import is_over
 from leveret.tasks.endpoint.postbox import STREAM
@@ -35,7 +39,7 @@ from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wir
 from leveret.tasks.signature import Signature
 from leveret.tasks.timetable import decoded, encoded, queue_of
 
-from .scheduler import Service, evaluated
+from .scheduler import ScheduleEntry, Scheduler, Service, evaluated
 
 if TYPE_CHECKING:
     from leveret.client import Message
@@ -57,6 +61,7 @@ LOOK_S: Final = 60.0
 """The longest sleep: the machine's clock may be changed."""
 SERVICE_ENDS_S: Final = 5.0
 """How long the program's own scheduler may take to end."""
+_APPLY_ENTRY: Final = Scheduler.apply_entry
 
 
 @dataclass(frozen=True)
@@ -284,7 +289,9 @@ class Beat:
             for entry in self.entries:
                 at = self._next(entry, now)
                 if entry.name not in self._due and at != NEVER:
-                    at = self._missed(entry, now, drops_repeats=drops_repeats) or at
+                    # A wrapper may take a lock, which a repeat that is dropped would never free.
+                    may_repeat = drops_repeats and not self._is_wrapped(entry)
+                    at = self._missed(entry, now, drops_repeats=may_repeat) or at
                     if entry.name not in self._sent:  # new: it may be missed from now on
                         await self._note(link, entry.name, now - FRESH)
                 due[entry.name] = entry, at
@@ -337,6 +344,28 @@ class Beat:
                 await self._note(link, entry.name, at)
             self._due[entry.name] = entry, _after(entry, at)
 
+    def _is_wrapped(self, entry: Entry) -> bool:
+        """Whether the program has its own `apply_async` for a task, or wraps Celery's scheduler."""
+        known = self.app.tasks.find(entry.task)
+        return Scheduler.apply_entry is not _APPLY_ENTRY or bool(known and known.calls_itself)
+
+    def _gather(self, batch: Batch, entry: Entry, call: Signature) -> None:
+        """Make a call as Celery's scheduler does, but put its messages into a batch."""
+        due = ScheduleEntry(
+            name=entry.name,
+            task=entry.task,
+            schedule=entry.schedule,
+            args=call.args,
+            kwargs=call.kwargs,
+            options=deepcopy(call.options),
+            app=self.app,
+        )
+        token = gathering.set(batch)
+        try:
+            Scheduler(self.app, lazy=True).apply_entry(due)
+        finally:
+            gathering.reset(token)
+
     async def _send(self, link: TrioLink, entry: Entry, due: datetime) -> None:
         """Send one tick, by a number that all schedulers give it."""
         number = int(due.timestamp() * 1000)
@@ -348,11 +377,18 @@ class Beat:
             evaluated(entry.kwargs),
             {**entry.options, "task_id": id_},
         )
+        if known := self.app.tasks.find(entry.task):
+            call.options.setdefault("ignore_result", known.ignores_result(self.app.conf))
         if self.app.has_results and self.app.reply_to() == STREAM:
             # Where it ended is looked up if the broker gives it again.
             call.options.setdefault("reply_to", STREAM)
         batch = Batch()
-        batch.messages.append(self.app.outgoing(call, chain=()))
+        if self._is_wrapped(entry):
+            await in_thread(partial(self._gather, batch, entry, call))
+            if not batch.messages:  # the program has decided against it
+                return
+        else:
+            batch.messages.append(self.app.outgoing(call, chain=()))
         key = unique.key_of(self.app, batch, call) if unique.is_wanted(self.app, call) else None
         if key is not None and (holder := await link.follow(keys.take(key.name, id_))):
             log.info(

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, Final, TypeVar, cast
 
+from leveret.tasks import states
 from leveret.tasks.canvas import chunks
-from leveret.tasks.configuration import Configuration
+from leveret.tasks.configuration import Configuration, named
 from leveret.tasks.control import Control
 from leveret.tasks.current import running
 from leveret.tasks.endpoint.awaiting import in_thread, in_turns
 from leveret.tasks.endpoint.batch import Batch, Outgoing
+from leveret.tasks.endpoint.replies import Meta
+from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
+from leveret.tasks.memory import is_memory, memory_url
 from leveret.tasks.message import Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet
 from leveret.tasks.signature import Caller, Signature, signature
@@ -53,6 +58,45 @@ class Producer(Caller):
         """Return a subclass whose attribute `app` is this app."""
         attributes |= {"app": self, "__module__": kind.__module__, "__doc__": kind.__doc__}
         return cast("type[T]", type(kind.__name__, (kind,), attributes))
+
+    def broker_urls(self, preferred: object = None) -> list[str]:
+        if is_memory(preferred or self.conf.broker_url):
+            return [memory_url()]
+        return super().broker_urls(preferred)
+
+    # Results in the tables of django-celery-results
+
+    @property
+    def tables(self) -> Any:
+        """The module `django.tables`, if this app keeps its results there; otherwise None."""
+        if "django.apps" not in sys.modules or store_of(self.conf.result_backend) != DJANGO_DB:
+            return None
+        tables = named("leveret.tasks.django.tables")
+        return tables if tables.are_installed() else None
+
+    def look_up(self, task_id: str, timeout: float | None = None) -> Meta:
+        if (tables := self.tables) and not self.replies.meta(task_id).is_ready:
+            found: Meta | None = tables.ended(self.conf, task_id)
+            if found is not None and timeout is None:
+                return found  # not kept here, because somebody may edit or delete the row
+            if found is not None:
+                self.replies.take(found, found.date_done and found.date_done.isoformat())
+        return super().look_up(task_id, timeout)
+
+    def keep_result(
+        self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
+    ) -> None:
+        super().keep_result(id_, value, state, traceback)
+        if tables := self.tables:
+            tables.keep(self.conf, Meta(id_, state, value, traceback))
+
+    def forget_result(self, task_id: str) -> None:
+        """Drop a result from this process's memory, and from the table if there is one."""
+        self.replies.forget(task_id)
+        if tables := self.tables:
+            tables.forget(task_id)
+
+    # Calls
 
     def _batch(
         self,

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -75,24 +75,6 @@ def celery_worker_parameters() -> Mapping[str, Any]:
     return {}
 
 
-_in_memory: Final[list[str]] = []
-
-
-def _broker_url(request: pytest.FixtureRequest, wanted: str | None) -> str:
-    """Return where the broker is: as configured, or else in memory, one for all tests.
-
-    This is no fixture, since projects import Celery's fixtures one by one.
-    """
-    if wanted and not wanted.startswith("memory:"):
-        return wanted
-    if not _in_memory:
-        stack = ExitStack()
-        testing = importlib.import_module("leveret.testing.blocking")
-        _in_memory.append(stack.enter_context(testing.broker()).url)
-        request.config.add_cleanup(stack.close)
-    return _in_memory[0]
-
-
 @contextmanager
 def _app(
     request: pytest.FixtureRequest,
@@ -102,7 +84,7 @@ def _app(
     use_trap: bool,
 ) -> Generator[App]:
     mark = request.node.get_closest_marker("celery")
-    url = _broker_url(request, parameters.get("broker") or config.get("broker_url"))
+    url = parameters.get("broker") or config.get("broker_url") or "memory://"
     settings = {**config, **(mark.kwargs if mark else {}), "broker_url": url}
     app = TestApp(config=settings, **{**parameters, "broker": url})
     with setup_default_app(app, use_trap=use_trap):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
@@ -15,19 +14,21 @@ from django.core.checks import run_checks
 from django.db import close_old_connections
 from django.db.models.functions import Now
 
-from leveret.tasks import content, signals, states
+from leveret.tasks import signals, states
+from leveret.tasks.endpoint.replies import Meta
 from leveret.tasks.endpoint.urls import DJANGO_DB, store_of
 from leveret.tasks.running import told
+
+from . import tables
+from .tables import TABLES
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App
     from leveret.tasks.message import Request
-    from leveret.tasks.result import GroupResult
     from leveret.tasks.task import Task
 
 log = logging.getLogger("leveret.tasks")
 
-TABLES: Final = "django_celery_results"
 SKIP_CHECKS: Final = "CELERY_SKIP_CHECKS"
 """The environment variable that `--skip-checks` sets."""
 _beside: Final = ThreadPoolExecutor(1, "leveret.tasks django-db")
@@ -55,18 +56,6 @@ def fill_tables(app: App) -> None:
         )
         return
     _Results(app).connect()
-
-
-def store_group(app: App, group_id: str, result: GroupResult[Any] | None) -> None:
-    """Write a saved group into the table of groups, or delete it there if `result` is None."""
-    if not apps.is_installed(TABLES):
-        return
-    groups = apps.get_model(TABLES, "GroupResult").objects
-    if result is None:
-        groups.delete_group(group_id)
-    else:
-        kind, encoding, text = _written(result.as_tuple(), app.conf.result_serializer)
-        groups.store_group_result(kind, encoding, group_id, text)
 
 
 def _close(sender: object, **_: object) -> None:
@@ -106,7 +95,7 @@ class _Results:
             self._take(sender, sender.request, states.STARTED, None, date_started=Now())
 
     def _updated(self, sender: Task[..., Any, Any], state: str, meta: object, **_: object) -> None:
-        self._take(sender, sender.request, state, meta)
+        self._take(sender, sender.request, state, meta, is_asked=True)
 
     def _succeeded(self, sender: Task[..., Any, Any], result: object, **_: object) -> None:
         self._take(sender, sender.request, states.SUCCESS, result)
@@ -126,47 +115,33 @@ class _Results:
         self._take(sender, request, states.REVOKED, reason)
 
     def _take(
-        self, task: Task[..., Any, Any], request: Request, state: str, value: object, **more: object
+        self,
+        task: Task[..., Any, Any],
+        request: Request,
+        state: str,
+        value: object,
+        *,
+        is_asked: bool = False,
+        **more: object,
     ) -> None:
-        """Write a state, unless the task's results are ignored."""
+        """Write a state, unless the task's results are ignored and it hasn't asked for this."""
         conf = self._app.conf
         if request.is_eager and not task.stores_eager_result(conf):
             return
-        if task.is_ignored(conf, request, state):
+        if not is_asked and task.is_ignored(conf, request, state):
             return
         serializer = conf.result_serializer
-        kind, encoding, result = _written(value, serializer)
-        fields: dict[str, Any] = {
-            "content_type": kind,
-            "content_encoding": encoding,
-            "task_id": request.id,
-            "status": state,
-            "result": result,
-            "meta": _written({"children": request.children}, serializer)[2],
-            **more,
-        }
+        meta = Meta(request.id, state, value, children=request.children)
+        fields = tables.row(meta, serializer) | more
         if conf.result_extended:
             fields |= {
                 "task_name": request.task,
-                "task_args": _written(request.argsrepr, serializer)[2],
-                "task_kwargs": _written(request.kwargsrepr, serializer)[2],
+                "task_args": tables.written(request.argsrepr, serializer)[2],
+                "task_kwargs": tables.written(request.kwargsrepr, serializer)[2],
                 "worker": request.hostname,
                 "periodic_task_name": request.headers.get("periodic_task_name"),
             }
         if trio.lowlevel.in_trio_run():
-            _beside.submit(_store, fields)
+            _beside.submit(tables.store, fields)
         else:
-            _store(fields)
-
-
-def _written(value: object, serializer: str) -> tuple[str, str, str]:
-    """Return a value as that package keeps it: as text."""
-    kind, encoding, body = content.encode(value, serializer)
-    return kind, encoding, (b64encode(body) if encoding == "binary" else body).decode()
-
-
-def _store(fields: dict[str, Any]) -> None:
-    try:
-        apps.get_model(TABLES, "TaskResult").objects.store_result(**fields)
-    except Exception:
-        log.exception("could not save the result of task %s in the database", fields["task_id"])
+            tables.store(fields)

@@ -19,19 +19,24 @@ Workers tell of tasks with `-E`, those of Celery, too.
 from __future__ import annotations
 
 import json
+import os
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeGuard, TypeVar
+from itertools import islice
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeGuard, TypeVar
 from uuid import uuid4
 
 from leveret.tasks import clock, states
+from leveret.tasks.current import app_or_default
+from leveret.tasks.utils.nodenames import anon_nodename
+from leveret.tasks.utils.time import utcoffset
 
 if TYPE_CHECKING:
     from leveret.client.blocking import Channel
-    from leveret.tasks.configuration import Configuration
+    from leveret.tasks.endpoint import Endpoint
 
 T = TypeVar("T")
 EXCHANGE: Final = "celeryev"
@@ -89,6 +94,13 @@ class Worker:
     pid: int | None = None
     sw_ident: str | None = None
     sw_ver: str | None = None
+    sw_sys: str | None = None
+    freq: float | None = None
+
+    @property
+    def status_string(self) -> str:
+        """ONLINE or OFFLINE."""
+        return "ONLINE" if self.alive else "OFFLINE"
 
     @property
     def alive(self) -> bool:
@@ -112,6 +124,12 @@ class Task:
     retries: int | None = None
     eta: str | None = None
     expires: str | None = None
+    hostname: str | None = None
+    """Who sent the latest event."""
+    exchange: str | None = None
+    routing_key: str | None = None
+    sent: float | None = None
+    rejected: float | None = None
     received: float | None = None
     started: float | None = None
     succeeded: float | None = None
@@ -125,6 +143,18 @@ class Task:
     progress: dict[str, Any] = field(default_factory=dict)
     """What the task told with `update_state`."""
 
+    queue: ClassVar[str]
+    """Exists only after a `task-sent` event, because monitors ask for it with `getattr`."""
+
+    @property
+    def id(self) -> str:
+        """Another name for `uuid`."""
+        return self.uuid
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return all fields, with the worker as its name."""
+        return {**vars(self), "worker": self.worker and self.worker.hostname}
+
     @property
     def ready(self) -> bool:
         """Whether it is over."""
@@ -133,7 +163,7 @@ class Task:
     def info(self) -> dict[str, Any]:
         """Return what is known beside its name and its worker."""
         known = {one.name: getattr(self, one.name) for one in fields(self)}
-        hidden = {"uuid", "name", "worker", "timestamp", "state"}
+        hidden = {"uuid", "name", "worker", "hostname", "timestamp", "state"}
         return {key: value for key, value in known.items() if value and key not in hidden}
 
 
@@ -159,13 +189,15 @@ class State:
         ('farm.add', 'SUCCESS', '4')
     """
 
-    def __init__(self, *, tasks_max: int = TASKS_MAX) -> None:
+    def __init__(
+        self, *, tasks_max: int = TASKS_MAX, max_tasks_in_memory: int = 0, **_: object
+    ) -> None:
         self.workers: dict[str, Worker] = {}
         self.tasks: OrderedDict[str, Task] = OrderedDict()
         """By id; of which something was told last is the last one."""
         self.counts: Counter[str] = Counter()
         """Events by type."""
-        self._tasks_max = tasks_max
+        self._tasks_max = max_tasks_in_memory or tasks_max
         self._lock = threading.RLock()
 
     def event(
@@ -216,11 +248,14 @@ class State:
         task.timestamp = at if is_number(at) else clock.now().timestamp()
         task.worker = worker or task.worker
         _take(task, event, _OF_TASK)
-        if what in _STATES:
+        if what == "sent":  # it may arrive after the worker's events, so the state stays
+            task.sent = task.timestamp
+            if isinstance(queue := event.get("queue"), str):
+                vars(task)["queue"] = queue
+        elif what in _STATES:
             if task.state != states.SUCCESS:  # which is final; another worker may still run it
                 task.state = _STATES[what]
-            if hasattr(task, what):
-                setattr(task, what, task.timestamp)
+            setattr(task, what, task.timestamp)
         elif not task.ready:
             task.state = str(event.get("state") or what.upper())
             if isinstance(told := event.get("meta"), dict):
@@ -262,9 +297,27 @@ class State:
         """Return the workers that said lately that they live."""
         return [worker for worker in self.workers.values() if worker.alive]
 
-    def tasks_by_timestamp(self) -> Iterator[tuple[str, Task]]:
-        """Yield the tasks with their ids, the one that was heard of last first."""
-        return iter(reversed(self.tasks.items()))
+    def tasks_by_timestamp(self, limit: int | None = None) -> Iterator[tuple[str, Task]]:
+        """Yield the tasks with their ids, starting with the one that has the latest event."""
+        return islice(reversed(self.tasks.items()), limit)
+
+    tasks_by_time = itertasks = tasks_by_timestamp
+
+    def tasks_by_type(self, name: str, limit: int | None = None) -> Iterator[tuple[str, Task]]:
+        """Yield the tasks that have a name, with their ids."""
+        return islice((one for one in self.tasks_by_time() if one[1].name == name), limit)
+
+    def tasks_by_worker(
+        self, hostname: str, limit: int | None = None
+    ) -> Iterator[tuple[str, Task]]:
+        """Yield the tasks of a worker, with their ids."""
+        worker = self.workers.get(hostname)
+        found = (one for one in self.tasks_by_time() if worker and one[1].worker is worker)
+        return islice(found, limit)
+
+    def task_types(self) -> list[str]:
+        """Return the names of the known tasks, in order."""
+        return sorted({task.name for task in self.tasks.values() if task.name})
 
 
 def _take(seen: object, event: Mapping[str, Any], names: frozenset[str]) -> None:
@@ -292,18 +345,30 @@ class Receiver:
         routing_key: str = "#",
         *,
         exchange: str = EXCHANGE,
+        app: Any = None,
+        **_: object,
     ) -> None:
-        self._exchange = exchange
+        self._exchange = exchange if app is None else app.conf.event_exchange
         self._channel = connection
-        self._handlers = dict(handlers or {})
         self._routing_key = routing_key
+        self.handlers = dict(handlers or {})
+        self.should_stop = False
+        """Set this to make `capture` return after the next event."""
 
     def capture(self, limit: int | None = None, timeout: float | None = None, **_: object) -> None:
-        """Handle events, for ever or until there were `limit`.
+        """Handle events forever, or until `limit` events have arrived.
 
         Raises:
-            TimeoutError: none came for `timeout` seconds.
+            TimeoutError: no event arrived for `timeout` seconds.
         """
+        for _event in self.itercapture(limit, timeout):
+            if self.should_stop:
+                return
+
+    def itercapture(
+        self, limit: int | None = None, timeout: float | None = None, **_: object
+    ) -> Iterator[dict[str, Any]]:
+        """Do the same as `capture`, and yield each event after its handler has run."""
         channel, count = self._channel, 0
         channel.declare_exchange(self._exchange, "topic")
         queue = channel.declare_queue(queue_name(), **QUEUE)
@@ -313,7 +378,9 @@ class Receiver:
         ) as messages:
             for message in messages:
                 for event in events_in(message.body):
+                    event["local_received"] = clock.now().timestamp()
                     self.process(event)
+                    yield event
                     count += 1
                     if limit is not None and count >= limit:
                         return
@@ -321,7 +388,7 @@ class Receiver:
 
     def process(self, event: dict[str, Any]) -> None:
         """Give one event to its handler."""
-        handler = self._handlers.get(event["type"]) or self._handlers.get("*")
+        handler = self.handlers.get(event["type"]) or self.handlers.get("*")
         if handler is not None:
             handler(event)
 
@@ -329,15 +396,64 @@ class Receiver:
 EventReceiver = Receiver
 
 
+def Event(type: str, **fields: Any) -> dict[str, Any]:  # noqa: A002, N802 - Celery's names
+    """Return an event with the current time."""
+    return {"timestamp": clock.now().timestamp(), **fields, "type": type}
+
+
+class EventDispatcher:
+    """Sends your own events to monitors: `dispatcher.send("order-packed", number=7)`."""
+
+    def __init__(
+        self,
+        connection: Channel | None = None,
+        hostname: str | None = None,
+        *,
+        enabled: bool = True,
+        app: Any = None,
+        **_: object,
+    ) -> None:
+        self.app = app_or_default(app)
+        self.hostname = hostname or anon_nodename()
+        self.enabled = enabled
+        self._connection = connection
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Do nothing, because each event is sent at once."""
+
+    def send(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
+        """Send an event."""
+        if not self.enabled:
+            return
+        sender = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": os.getpid()}
+        event = Event(type, **{**sender, "clock": 0, **fields})
+        exchange = self.app.conf.event_exchange
+        with self.app.connection_or_acquire(self._connection) as connection:
+            connection.declare_exchange(exchange, "topic")
+            connection.Producer(exchange).publish(event, type.replace("-", "."))
+
+
 class Events:
     """`app.events`: what a program needs to watch workers."""
 
     State = State
 
-    def __init__(self, conf: Configuration) -> None:
-        self._conf = conf
+    def __init__(self, app: Endpoint) -> None:
+        self.app = app
 
     @property
     def Receiver(self) -> Callable[..., Receiver]:  # noqa: N802 - Celery's name
         """What gives events to handlers."""
-        return partial(Receiver, exchange=self._conf.event_exchange)
+        return partial(Receiver, app=self.app)
+
+    @property
+    def Dispatcher(self) -> Callable[..., EventDispatcher]:  # noqa: N802 - Celery's name
+        """What sends your own events."""
+        return partial(EventDispatcher, app=self.app)
+
+    def default_dispatcher(self, hostname: str | None = None, **options: Any) -> EventDispatcher:
+        """Return a dispatcher that uses the app's connection."""
+        return self.Dispatcher(None, hostname, **options)

@@ -5,7 +5,8 @@ They check that the broker is there, count what waits in a queue, or send a mess
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
 from types import SimpleNamespace, TracebackType
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import unquote, urlsplit
@@ -14,6 +15,7 @@ from leveret.client import ChannelClosed, ClientError, Properties, blocking
 from leveret.client.address import without_password
 from leveret.tasks import content
 from leveret.tasks.endpoint.link import declare as declare_in
+from leveret.tasks.endpoint.link import declare_exchange
 from leveret.tasks.endpoint.urls import broker_urls
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.routing import Exchange, Queue
@@ -115,6 +117,10 @@ class Connection:
 
     close = release
 
+    def clone(self, **_: object) -> Connection:
+        """Return a new connection to the same broker."""
+        return Connection(self._urls, connect_timeout=self._timeout_s)
+
     def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 - as in kombu
         """Return where the broker is."""
         return self._urls[0] if include_password else without_password(self._urls[0], "**")
@@ -142,10 +148,33 @@ class Connection:
 
 
 class Channel:
-    """The methods of AMQP that projects call by kombu's names."""
+    """The AMQP methods that projects call. Each raises `ChannelError` if the broker refuses."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @contextmanager
+    def _open(self) -> Generator[blocking.Channel]:
+        """Yield the client's channel, and raise `ChannelError` if the broker refuses something."""
+        try:
+            yield self.connection.connect()
+        except ChannelClosed as error:
+            self.connection.release()  # the next use opens another channel
+            raise ChannelError(str(error)) from error
+
+    def declare(self, entity: Queue | Exchange) -> None:
+        """Create an exchange, or a queue with its exchanges and bindings."""
+        with self._open() as channel:
+            if not isinstance(entity, Exchange):
+                declare_in(channel, entity)
+            elif entity.name and not entity.no_declare:
+                declare_exchange(channel, entity)
 
     def queue_declare(
         self,
@@ -153,46 +182,52 @@ class Channel:
         passive: bool = False,  # noqa: FBT001, FBT002 - as in py-amqp
         **options: Any,
     ) -> queue_declare_ok_t:
-        """Make a queue, or with `passive` only look at it.
-
-        Raises:
-            ChannelError: the broker refuses; with `passive`, there is no such queue.
-        """
-        given = {
-            name: options[name]
-            for name in ("durable", "exclusive", "auto_delete", "arguments")
-            if name in options
-        }
-        try:
-            found = self.connection.connect().declare_queue(queue, passive=passive, **given)
-        except ChannelClosed as error:
-            self.connection.release()  # the next use opens another channel
-            raise ChannelError(str(error)) from error
+        """Create a queue. With `passive`, only look at it."""
+        given = _only(options, "durable", "exclusive", "auto_delete", "arguments")
+        with self._open() as channel:
+            found = channel.declare_queue(queue, passive=passive, **given)
         return queue_declare_ok_t(found.name, found.message_count, found.consumer_count)
 
-    def basic_get(self, queue: str, no_ack: bool = False) -> Message | None:  # noqa: FBT001, FBT002
-        """Return the next message of a queue, None if there is none.
+    def exchange_declare(self, exchange: str, type: str = "direct", **options: Any) -> None:  # noqa: A002 - as in py-amqp
+        """Create an exchange. With `passive`, only check that it exists."""
+        given = _only(options, "passive", "durable", "auto_delete", "arguments")
+        with self._open() as channel:
+            channel.declare_exchange(exchange, type, **given)
 
-        Raises:
-            ChannelError: there is no such queue.
-        """
-        try:
-            found = self.connection.connect().get(queue, no_ack=no_ack)
-        except ChannelClosed as error:
-            self.connection.release()  # the next use opens another channel
-            raise ChannelError(str(error)) from error
+    def queue_bind(
+        self, queue: str, exchange: str = "", routing_key: str = "", **options: Any
+    ) -> None:
+        """Bind a queue to an exchange."""
+        with self._open() as channel:
+            channel.bind_queue(queue, exchange, routing_key, **_only(options, "arguments"))
+
+    def basic_get(self, queue: str, no_ack: bool = False) -> Message | None:  # noqa: FBT001, FBT002
+        """Return the next message of a queue, or None if the queue is empty."""
+        with self._open() as channel:
+            found = channel.get(queue, no_ack=no_ack)
         return None if found is None else Message(found)
 
     def queue_purge(self, queue: str, **_: object) -> int:
-        """Drop the messages that wait; return how many there were."""
-        return self.connection.connect().purge_queue(queue)
+        """Delete the waiting messages, and return how many there were."""
+        with self._open() as channel:
+            return channel.purge_queue(queue)
 
-    def queue_delete(self, queue: str, **_: object) -> int:
-        """Delete a queue; return how many messages were in it."""
-        return self.connection.connect().delete_queue(queue)
+    def queue_delete(self, queue: str, **options: Any) -> int:
+        """Delete a queue, and return how many messages were in it."""
+        with self._open() as channel:
+            return channel.delete_queue(queue, **_only(options, "if_unused", "if_empty"))
+
+    def exchange_delete(self, exchange: str, **_: object) -> None:
+        """Delete an exchange."""
+        with self._open() as channel:
+            channel.delete_exchange(exchange)
 
     def close(self) -> None:
-        """The connection closes it."""
+        """Do nothing, because the channel is closed with its connection."""
+
+
+def _only(options: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: options[name] for name in names if name in options}
 
 
 class Message:
@@ -269,7 +304,7 @@ class Producer:
         exchange: Exchange | str | None = None,
         serializer: str | None = None,
         headers: dict[str, Any] | None = None,
-        declare: Iterable[Queue] = (),
+        declare: Iterable[Queue | Exchange] | None = (),
         expiration: float | None = None,
         priority: int = 0,
         mandatory: bool = False,
@@ -282,16 +317,15 @@ class Producer:
 
         declare: queues to make before. expiration: in seconds.
         """
-        channel = self.connection.connect()
-        for queue in declare:
-            declare_in(channel, queue)
+        for entity in declare or ():
+            self.connection.channel().declare(entity)
         if content_type and isinstance(body, str | bytes):
             octets = body.encode() if isinstance(body, str) else body
             written = content.Content(content_type, "utf-8", octets)
         else:
             written = content.encode(body, serializer or self._serializer)
         to = self._exchange if exchange is None else exchange
-        channel.publish(
+        self.connection.connect().publish(
             written.body,
             self._routing_key if routing_key is None else routing_key,
             exchange=to if isinstance(to, str) else to.name,

@@ -76,9 +76,11 @@ class Controlled:
 
     @property
     def task_pids(self) -> list[int]:
-        """The processes that run tasks."""
+        """The pool's processes, without those that a pool of threads uses for time limits."""
         own = [os.getpid()] if self._pools.runs_here else []
-        return own + ([] if self._processes is None else self._processes.pids)
+        if self._processes is None or not self._pools.is_of_processes:
+            return own
+        return own + self._processes.pids
 
     def stop(self) -> None:
         """Take no more messages; `run` returns when the running tasks have ended."""

@@ -89,7 +89,8 @@ class Endings:
             self._events.task("progress", request, state=state, meta=_outlined(value))
         batch = Batch()
         try:
-            self._add_result(batch, request, task, state, value)
+            is_asked = state != states.STARTED
+            self._add_result(batch, request, task, state, value, is_asked=is_asked)
             await self._link.send(batch)
         except Exception as error:  # noqa: BLE001 - the task goes on, and its end will be told
             log.warning("could not report state %s of task %s: %s", state, request.id, error)
@@ -187,7 +188,7 @@ class Endings:
                 batch.messages.append(self._again(request, ended.value))
             add_last(ended.state, told(ended.value), ended.traceback)
         elif ended.state == states.IGNORED and request.failure is not None:
-            add_last(*request.failure)
+            add_last(*request.failure, is_asked=True)
         elif ended.state == REPLACED:
             self._replace(batch, request, ended.value.sig, family)
         elif ended.state in states.PROPAGATE_STATES:
@@ -411,12 +412,16 @@ class Endings:
         *,
         ends: bool = False,
         ran_s: float | None = None,
+        is_asked: bool = False,
     ) -> None:
         """Add a state.
 
         ends: the task is over with it, and does not run if it is given again. ran_s: after so long.
+        is_asked: the task has set it with `update_state`, so it is stored despite `ignore_result`.
         """
-        if request.reply_to is None or (task or _ANY).is_ignored(self._app.conf, request, state):
+        if request.reply_to is None or (
+            not is_asked and (task or _ANY).is_ignored(self._app.conf, request, state)
+        ):
             return
         meta = Meta(request.id, state, value, traceback, request.children)
         if self._app.conf.result_extended:

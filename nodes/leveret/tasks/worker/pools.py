@@ -72,6 +72,11 @@ class Pools:
         """Whether tasks may have processes of their own."""
         return self._processes is not None
 
+    @property
+    def is_of_processes(self) -> bool:
+        """Whether functions run in processes by default."""
+        return self._functions == PROCESSES
+
     def alone(self, runs: int) -> trio.CapacityLimiter:
         """Return what a task holds that runs alone because it may kill its process.
 

@@ -258,6 +258,7 @@ def _serve(app_name: str, pipe: Connection, level: int) -> None:
     signal.signal(signal.SIGALRM, _interrupt)
     app = find_app(app_name)
     app.import_modules()
+    app.on_after_fork.send(app)
     signals.worker_process_init.send(None)
     parent.send(READY, None)
     with suppress(EOFError, BrokenPipeError):

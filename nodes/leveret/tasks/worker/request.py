@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import time
-from typing import Any
+from typing import Any, cast
 
-from leveret.tasks import message, states
+from leveret.tasks import states
 from leveret.tasks.configuration import named
+from leveret.tasks.context import Context
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from leveret.tasks.message import Request as Call
 from leveret.tasks.running import Ended, ExceptionInfo
 
 __all__ = ["Request"]
@@ -23,10 +26,11 @@ log = logging.getLogger("leveret.tasks.worker")
 class Request:
     """One call of a task, with the attributes of `task.request`; `task` is the task itself."""
 
-    def __init__(self, message: message.Request, *, task: Any, **_: object) -> None:
-        self._call = message
+    def __init__(self, message: Any, *, task: Any, app: Any = None, **_: object) -> None:
+        # Tests pass a message with `headers` and a decoded `body`, as Celery's worker does.
+        self._call = message if type(message) is Call else _call_in(message)
         self.task = task
-        self.app = task.app
+        self.app = app or getattr(task, "app", None)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)
@@ -52,7 +56,17 @@ class Request:
         """Called when the task has failed, also if its process died."""
 
 
-def accepted(task: Any, request: message.Request) -> Request | None:
+def _call_in(message: Any) -> Call:
+    """Return the call that a message describes, if its body is decoded."""
+    body = getattr(message, "body", None)
+    if not isinstance(body, list | tuple):
+        return cast("Call", message)
+    args, kwargs, embed = body
+    values = {**message.headers, **(embed or {}), "args": args, "kwargs": kwargs}
+    return Context(values, hostname=socket.gethostname())
+
+
+def accepted(task: Any, request: Call) -> Request | None:
     """Create the task's own `Request` for a call that starts; return None if that fails."""
     try:
         kind = named(task.Request) if isinstance(task.Request, str) else task.Request

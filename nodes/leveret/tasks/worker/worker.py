@@ -321,6 +321,7 @@ class Worker(Controlled):
             if self._record is not None:
                 self._record.begin()
             signals.worker_ready.send(self)
+            log.info("%s ready.", self.hostname)  # scripts wait for these words of Celery's
             await self._stop.wait()
             signals.worker_shutting_down.send(self, sig=None, how="Warm", exitcode=0)
             self._begin = None

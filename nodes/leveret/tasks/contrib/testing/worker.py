@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.tasks.signals import Signal
+from leveret.tasks.utils.nodenames import anon_nodename
 from leveret.tasks.within import allow_join_result
 from leveret.tasks.worker import WorkController, Worker
 
@@ -21,6 +23,16 @@ test_worker_started: Final = Signal("test_worker_started")
 test_worker_stopped: Final = Signal("test_worker_stopped")
 
 TestWorkController = WorkController
+WORKER_LOGLEVEL: Final = os.environ.get("WORKER_LOGLEVEL")
+"""The log level of test workers. Without it, the log stays as the tests have set it up."""
+
+
+def setup_app_for_worker(app: App, loglevel: int | str | None, logfile: str | None) -> None:
+    """Make an app the current one, and set up the log if a level is given."""
+    app.set_current()
+    app.finalize()
+    if loglevel:
+        app.log.setup(loglevel, logfile)
 
 
 @contextmanager
@@ -28,6 +40,8 @@ def start_worker(
     app: App,
     concurrency: int = 1,
     pool: str = "solo",
+    loglevel: int | str | None = WORKER_LOGLEVEL,
+    logfile: str | None = None,
     *,
     perform_ping_check: bool = True,
     ping_task_timeout: float = 10.0,
@@ -43,6 +57,8 @@ def start_worker(
     """
     del pool
     test_worker_starting.send(app)
+    setup_app_for_worker(app, loglevel, logfile)
+    options.setdefault("hostname", anon_nodename())
     beats = not options.get("without_heartbeat", True)
     controller = WorkController(app, concurrency=concurrency, heartbeats=beats, **options)
 

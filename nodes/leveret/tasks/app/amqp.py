@@ -1,0 +1,82 @@
+"""`app.amqp`: the queues of an app, and task messages for programs that publish them themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from leveret.tasks import message
+from leveret.tasks.calls.publishing import built
+from leveret.tasks.kombu.connection import Connection, Producer
+from leveret.tasks.routing import Queue, Queues
+from leveret.tasks.signature import Signature
+
+if TYPE_CHECKING:
+    from leveret.tasks.signature import Caller
+
+__all__ = ["AMQP", "Queues", "task_message"]
+
+
+class task_message(NamedTuple):  # noqa: N801 - Celery's name
+    """The parts of a task's message. The body isn't serialized yet."""
+
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    body: tuple[Any, ...]
+    sent_event: None = None
+
+
+class AMQP:
+    """The attributes that programs look for in `app.amqp`."""
+
+    Connection = Connection
+    Producer = Producer
+
+    def __init__(self, app: Caller) -> None:
+        self.app = app
+        self.task_protocols = {2: self.as_task_v2}
+
+    @property
+    def queues(self) -> Queues:
+        """The queues by name."""
+        return self.app.routes.queues
+
+    @property
+    def default_queue(self) -> Queue:
+        """The queue of tasks that have no route."""
+        return self.app.routes.default
+
+    @property
+    def router(self) -> SimpleNamespace:
+        """Its method `route` returns the options with which a task would be sent."""
+        return SimpleNamespace(
+            route=self._route, queues=self.queues, default_queue=self.default_queue
+        )
+
+    def _route(self, options: Any, name: str, args: Any = (), kwargs: Any = None) -> dict[str, Any]:
+        found = self.app.routes.options(name, args, kwargs or {}, options)
+        return {**found, "queue": self.app.routes.route(found).queue}
+
+    def as_task_v2(
+        self,
+        task_id: str,
+        name: str,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> task_message:
+        """Return the message for a call, without sending it."""
+        options |= {"link": options.get("callbacks"), "link_error": options.get("errbacks")}
+        # The caller chooses the serializer, so the arguments must not go through the app's.
+        for key, value in (("argsrepr", args or ()), ("kwargsrepr", dict(kwargs or {}))):
+            options[key] = options.get(key) or message.shortened(value)
+        call = Signature(name, (), {}, options, task_id=task_id, serializer="json", app=self.app)
+        request, outgoing = built(self.app, call, options.get("chain") or ())
+        request.args, request.kwargs = args or (), kwargs or {}
+        headers = {**message.silent_headers(), **(outgoing.properties.headers or {})}
+        headers.pop("compression", None)
+        properties = {"correlation_id": task_id, "reply_to": request.reply_to or ""}
+        return task_message(headers, properties, tuple(message.body_of(request)))
+
+    create_task_message = as_task_v2
