@@ -1,6 +1,8 @@
 """What monitors, tracers and other packages for Celery need, beyond calling tasks."""
 
 import threading
+from contextlib import ExitStack
+from contextvars import ContextVar
 from itertools import count
 from queue import SimpleQueue
 
@@ -15,6 +17,7 @@ from leveret.tasks.events import State
 from leveret.tasks.exceptions import ChordError, Ignore, ImproperlyConfigured
 from leveret.tasks.kombu import Exchange, Queue
 from leveret.tasks.kombu.exceptions import ChannelError
+from leveret.tasks.signals import before_task_publish, task_postrun, task_prerun
 from leveret.tasks.worker.request import Request
 from tests.tasks.test_names import python
 
@@ -234,3 +237,35 @@ def test_periodic_tasks_go_through_the_apply_async_of_their_class_and_a_wrapped_
     farm.conf.beat_schedule = {"often": {"task": "note", "schedule": 0.05}}
     with start_worker(farm, beat=True):
         assert [(1, "often"), (3, "often")] == [ran.get(timeout=PATIENT_S) for _ in range(2)]
+
+
+def test_the_next_tasks_are_sent_with_the_context_variables_of_the_task_before(farm):
+    customer = ContextVar("customer", default=None)
+
+    def publish(headers, **_):
+        headers["customer"] = customer.get()
+
+    def begin(task, **_):
+        customer.set(task.request.customer)
+
+    def end(**_):
+        customer.set(None)
+
+    @farm.task(name="whose", bind=True)
+    def whose(self, *_):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return customer.get()
+
+    @farm.task(name="instead", bind=True)
+    def instead(self, *_):
+        self.replace(whose.s())
+
+    handlers = {before_task_publish: publish, task_prerun: begin, task_postrun: end}
+    with start_worker(farm, perform_ping_check=False), ExitStack() as stack:
+        for signal, handler in handlers.items():
+            stack.callback(signal.disconnect, signal.connect(handler))
+        customer.set("hare")
+        result = (whose.s() | group(whose.s(), whose.s()) | instead.s())()
+
+        assert "hare" == result.get(timeout=PATIENT_S)

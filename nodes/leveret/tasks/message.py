@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
-from typing import Any, ClassVar, Final, Self, cast
+from typing import Any, ClassVar, Final, Self, TypeVar, cast
 
 from leveret.client import Properties
 
 from . import content
 from .exceptions import InvalidTaskError
+
+T = TypeVar("T")
 
 REPR_MAX: Final = 1024
 """Characters of arguments that stand in the headers, for logs and monitors."""
@@ -196,6 +199,9 @@ class Request:
     is_entering: bool = False
     """The worker has called the task itself, which calls its `run`."""
 
+    # Not a field, because copies of a request may leave the process.
+    _variables = cast("Context | None", None)
+
     lang: ClassVar[str] = "py"
     utc: ClassVar[bool] = True
     """Times are in UTC."""
@@ -219,6 +225,17 @@ class Request:
         if name.startswith("__") or name not in headers:
             raise AttributeError(f"the task's request has no attribute or header named {name!r}")
         return headers[name]
+
+    def keep_variables(self) -> None:
+        """Remember the task's context variables for `as_the_task`."""
+        self._variables = copy_context()
+
+    def as_the_task(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function with the context variables that the task had at its end.
+
+        Tracers and handlers of `before_task_publish` read them when the next tasks are sent.
+        """
+        return function(*args) if self._variables is None else self._variables.run(function, *args)
 
     def get(self, name: str, default: object = None) -> Any:
         """Return an attribute, or a header of the program's own."""

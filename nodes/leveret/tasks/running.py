@@ -186,6 +186,8 @@ def ended_from_outside(task: Runnable[..., Any, Any], request: Request, error: E
 def _told(task: AnyTask, request: Request, ended: Ended) -> Ended:
     """Tell the handlers of signals how a run ended."""
     call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
+    if request.chain or request.callbacks or request.chord or ended.state != states.SUCCESS:
+        request.keep_variables()  # before handlers of `task_postrun` reset them
     if ended.state == states.SUCCESS:
         if signals.task_success.receivers:
             signals.task_success.send(task, result=ended.value)

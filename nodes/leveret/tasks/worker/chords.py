@@ -115,7 +115,7 @@ def _body(app: App, request: Request, values: dict[int, Any], several: set[int])
     told: list[Any] = []
     for index in sorted(values):
         told += values[index] if index in several else [values[index]]
-    plan(batch, body, app, (told,), {}, family)
+    request.as_the_task(plan, batch, body, app, (told,), {}, family)
     return batch
 
 

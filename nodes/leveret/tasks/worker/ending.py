@@ -172,9 +172,10 @@ class Endings:
         )
         family = {"root_id": request.root_id, "parent_id": request.id}
         if ended.state == states.SUCCESS:
-            self._next(batch, request, ended.value, family)
+            if request.callbacks or request.chain:
+                request.as_the_task(self._next, batch, request, ended.value, family)
             if request.added:
-                self._add_parts(batch, request, ended.value, family)
+                request.as_the_task(self._add_parts, batch, request, ended.value, family)
             elif request.chord is not None and not request.chain:
                 send = partial(self._leave, request)
                 await chords.hand_in(self._app, self._link, request, ended.value, send)
@@ -185,12 +186,12 @@ class Endings:
                 result.messages.append(answered)
         elif ended.state == states.RETRY:
             if ended.value.sig is not None:  # otherwise the program has sent the next try itself
-                batch.messages.append(self._again(request, ended.value))
+                batch.messages.append(request.as_the_task(self._again, request, ended.value))
             add_last(ended.state, told(ended.value), ended.traceback)
         elif ended.state == states.IGNORED and request.failure is not None:
             add_last(*request.failure, is_asked=True)
         elif ended.state == REPLACED:
-            self._replace(batch, request, ended.value.sig, family)
+            request.as_the_task(self._replace, batch, request, ended.value.sig, family)
         elif ended.state in states.PROPAGATE_STATES:
             said = ended.state, told(ended.value), ended.traceback
             # Told first, since who waits for what does not run asks for the cause; and once more
@@ -395,7 +396,8 @@ class Endings:
                         await lanes.in_thread(partial(known, *said, **task.kwargs))
                 else:
                     freeze(task, self._app, None)
-                    plan(batch, task, self._app, (request.id,), {}, {"root_id": request.root_id})
+                    family = {"root_id": request.root_id}
+                    request.as_the_task(plan, batch, task, self._app, (request.id,), {}, family)
             except (Exception, SystemExit):
                 log.exception("errback %s of task %s raised an exception", task.task, request.id)
 
