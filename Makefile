@@ -108,7 +108,7 @@ unit-newer:
 	done
 
 $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.py \
-		nodes/leveret/amqp/messages.c
+		$(wildcard nodes/leveret/*/*.c)
 	.ci/prepare $(VENV)
 
 # Without node their tests are skipped and say so, therefore this never fails.

@@ -136,7 +136,8 @@ class Book:
         self.count = 0
         self.live: dict[int, tuple[int, int, bytes]] = {}
 
-    def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> object:
+    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
+        command = bytes(command)
         self._run.applied(self._node, self._number, self.count, (index, stamp_ms, command))
         self.live[self.count] = index, offset, command
         self.count += 1

@@ -108,13 +108,13 @@ class WatchedAdmin(Admin):
 def _watch(machine: Machine, group: int, who: str, ledger: Ledger) -> None:
     apply = machine.apply
 
-    def watched(index: int, stamp_ms: int, command: bytes, offset: int) -> object:
+    def watched(index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
         try:
             reply = apply(index, stamp_ms, command, offset)
         except Exception as error:
             ledger.problems.append(f"group {group} entry {index}+{offset}: {who} raised {error!r}")
             raise
-        ledger.take(who, group, (index, offset), stamp_ms, command, repr(reply))
+        ledger.take(who, group, (index, offset), stamp_ms, bytes(command), repr(reply))
         return reply
 
     machine.apply = watched  # type: ignore[method-assign]

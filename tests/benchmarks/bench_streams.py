@@ -148,6 +148,18 @@ def read(client: Client, stream: str, count: int) -> None:
     assert count == 0
 
 
+def warm_page_cache(replicas: int) -> None:
+    """Write and delete a file that is as large as the replicas of a stream will be.
+
+    A virtual machine may give free memory back to its host, and then the first write to a page is
+    ten times slower. Without this step, a result would depend on what was freed just before it.
+    """
+    block = bytes(1 << 20)
+    with tempfile.TemporaryFile() as file:
+        for _ in range(replicas * MESSAGES_MAX * len(entry(BODY)) // len(block)):
+            file.write(block)
+
+
 def measure(broker: Broker, load: Load, arguments: dict[str, str]) -> tuple[float, ...]:
     """Return messages per second and µs of CPU for each, for publishing and then for reading."""
     stream = f"bench-{time.time_ns()}"
@@ -155,6 +167,7 @@ def measure(broker: Broker, load: Load, arguments: dict[str, str]) -> tuple[floa
     first.ask(frames.Create(1, stream, arguments))
     wait_until(lambda: len(first.ports_of(stream)) == len(broker.ports))
     publisher, consumer = (Client(first.ports_of(stream)[0], broker.user) for _ in range(2))
+    warm_page_cache(len(broker.ports))
     marks = [(time.perf_counter(), broker.cpu_s())]
     count = publish(publisher, stream, load)
     marks.append((time.perf_counter(), broker.cpu_s()))
@@ -239,8 +252,7 @@ def main() -> None:
     for count in map(int, options.nodes.split(",")):
         with tempfile.TemporaryDirectory() as folder, leveret(Path(folder), count) as broker:
             report("Leveret", broker, options.runs, {})
-            if count == 1:
-                report("Leveret, written", broker, options.runs, {"durability": "written"})
+            report("Leveret, written", broker, options.runs, {"durability": "written"})
         if options.rabbitmq:
             with tempfile.TemporaryDirectory() as folder:
                 with rabbitmq(Path(folder), count, options.rabbitmq) as broker:

@@ -87,7 +87,7 @@ class Group:
     def now_ms(self) -> int:
         return wall_clock_ms() + self.clock_ahead_ms
 
-    def entry(self, index: int) -> memoryview:
+    def entry(self, index: int, *, is_passing: bool = False) -> memoryview:
         return memoryview(self.entries[index - 1])
 
     def on_applied(self, listener: Callable[[], None]) -> None:

@@ -39,7 +39,7 @@ class Member:
             configuration=cluster.configuration,
             log=self.log,
             durability=self.journal,
-            apply=lambda index, payload: cluster.apply(self, index, payload),
+            apply=lambda index, payload: cluster.apply(self, index, bytes(payload)),
             now_s=lambda: cluster.now_s,
             rng=random.Random(node),
             config=cluster.config,

@@ -33,8 +33,8 @@ class Book:
         self.stamps: list[int] = []
         self.places: list[tuple[int, int]] = []
 
-    def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> object:
-        self.lines.append(command)
+    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
+        self.lines.append(bytes(command))
         if command == b"bang":
             raise ZeroDivisionError
         self.stamps.append(stamp_ms)

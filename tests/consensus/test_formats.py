@@ -19,7 +19,7 @@ def batch(needs: int) -> Batch:
 
 
 def test_an_entry_that_any_program_can_apply_is_as_the_first_release_writes_it() -> None:
-    assert encode_entry(7, [batch(1)]) == (
+    assert b"".join(encode_entry(7, [batch(1)])) == (
         b"\x01\x07" + bytes(7) + b"\x01\x00"
         b"\x01\x00\x01" + bytes(7) + b"\x01" + bytes(7) + b"\x01\x00\x00\x00\x05\x00\x00\x00"
         b"\x01\x00\x00\x00x"
@@ -27,7 +27,7 @@ def test_an_entry_that_any_program_can_apply_is_as_the_first_release_writes_it()
 
 
 def test_an_entry_says_the_newest_format_that_one_of_its_batches_takes() -> None:
-    entry = encode_entry(7, [batch(1), batch(3), batch(2)])
+    entry = b"".join(encode_entry(7, [batch(1), batch(3), batch(2)]))
 
     assert 3 == len(decode_entry(entry, newest=3).batches)
     with pytest.raises(

@@ -66,7 +66,7 @@ class World:
     def propose(self) -> None:
         batches = self.intake.take()
         if batches:
-            self.unapplied.append(encode_entry(7, batches))
+            self.unapplied.append(b"".join(encode_entry(7, batches)))
 
     def apply(self) -> None:
         if not self.unapplied:
@@ -243,7 +243,7 @@ def test_an_entry_gives_back_commands_and_where_they_lie(groups: list[list[bytes
         Batch(NodeId(node), 2**40, 7, len(commands), encode_commands(commands))
         for node, commands in enumerate(groups)
     ]
-    payload = encode_entry(123, batches)
+    payload = b"".join(encode_entry(123, batches))
 
     entry = decode_entry(payload)
 
@@ -256,7 +256,7 @@ def test_an_entry_gives_back_commands_and_where_they_lie(groups: list[list[bytes
 
 
 def test_a_cut_or_padded_entry_is_refused() -> None:
-    payload = encode_entry(1, [batch(1)])
+    payload = b"".join(encode_entry(1, [batch(1)]))
 
     for bad in [*(payload[:size] for size in range(len(payload))), payload + b"x"]:
         with pytest.raises(BadEntry):

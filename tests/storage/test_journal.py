@@ -258,6 +258,22 @@ async def test_old_commands_are_read_from_disk_and_recent_ones_from_memory(
         assert journal.cache.bytes <= SMALL.cache_bytes
 
 
+async def test_a_passing_reader_displaces_nothing_from_the_cache(autojump_clock: MockClock) -> None:
+    async with running(new_disk()) as journal:
+        log = journal.log(1)
+        for index in range(1, 51):
+            log.append(command(index), index, 1)
+        await settle(journal)
+        recent = log.command_at(49)
+
+        for index in range(1, 49):
+            read = log.command_at(index, is_passing=True)
+            assert command(index) == read
+            assert read is log.command_at(index, is_passing=True)
+
+        assert recent is log.command_at(49)
+
+
 def test_a_segment_size_that_offsets_cannot_hold_is_refused() -> None:
     with pytest.raises(ValueError, match="segment_bytes"):
         JournalConfig(segment_bytes=1 << 40)

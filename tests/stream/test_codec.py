@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import zlib
 from itertools import pairwise
+from random import Random
 from typing import get_args, get_origin
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from leveret.broker.queues.replicated.chunks import entries_in
 from leveret.stream import codec, frames
 from leveret.stream.codec import Decoder
 from leveret.stream.frames import Code, OffsetSpec, Publish, Refused, Start
 from tests.support.stream_client import batch, encode, entry, publish_frame
 
 QUICK = settings(max_examples=80, derandomize=True, deadline=None)
+IS_COMPILED = pytest.mark.skipif(codec.take_entries is None, reason="the module is not compiled")
 OPEN = encode(frames.Open(1, "/"))
 TEXTS = st.text(max_size=8)
 NUMBERS = {
@@ -84,8 +89,8 @@ def test_frames_are_read_as_they_were_written_wherever_they_are_cut(sent, cuts) 
 def test_published_entries_stay_as_they_came(items, has_values: bool, cuts) -> None:
     (frame,) = decoded(published(items, has_values=has_values), cuts)
 
-    assert [codec.u64(one[0]) for one in items] == frame.ids
-    assert [one[1][0] for one in items] == frame.entries
+    assert b"".join(codec.u64(one[0]) for one in items) == frame.ids
+    assert b"".join(one[1][0] for one in items) == frame.entries
     assert sum(one[1][1] for one in items) == frame.messages
     assert [one[2] for one in items if has_values] == frame.values
 
@@ -109,8 +114,46 @@ def test_a_damaged_frame_is_refused_or_consistent(data, at, removed, added, fits
     assert not any(isinstance(frame, Refused) for frame in found[:-1])
     for frame in found:
         if isinstance(frame, Publish):
-            again = publish_frame(0, map(int.from_bytes, frame.ids), frame.entries)
-            assert frame.entries == decoded(again)[0].entries
+            inside = list(entries_in(frame.entries))
+            assert len(frame.ids) == len(inside) * codec.ID_BYTES
+            assert frame.messages == sum(count for _, _, count in inside)
+            assert len(frame.entries) == (inside[-1][1] if inside else 0)
+
+
+@IS_COMPILED
+@settings(QUICK, max_examples=300)
+@given(ITEMS, st.integers(0, 200), st.binary(max_size=2), st.integers(0, 2), st.integers(0, 50))
+def test_the_compiled_loop_agrees_with_python(items, at, added, removed, size_max) -> None:
+    data = published(items, has_values=False)[4:]
+    at = 5 + at % (len(data) - 4)  # in the count or the entries
+    data = entry(data[:at] + added + data[at + removed :])
+
+    def outcome() -> list:
+        return [getattr(one, "code", one) for one in opened(size_max).receive(data)]
+
+    compiled = outcome()
+    with patch.object(codec, "take_entries", None):
+        assert outcome() == compiled
+
+
+@IS_COMPILED
+def test_the_compiled_loop_takes_valid_frames_and_stays_within_its_bounds() -> None:
+    entries = [entry(b""), batch([b"a", b"b"]), entry(b"abc")]
+    data = publish_frame(0, range(3), entries)
+    ids, end = b"".join(map(codec.u64, range(3))), len(data)
+
+    assert (ids, b"".join(entries), 4) == codec.take_entries(data, 13, end, 3, 3, 99)
+    wrong = [(-1, end, 3), (13, end + 1, 3), (end, 13, 0), (13, end, -1), (13, end, 1 << 61)]
+    for bounds in wrong + [(13, cut, 3) for cut in range(end)]:
+        assert codec.take_entries(data, *bounds, 3, 99) is None
+
+
+def test_the_checksum_is_crc_32_at_every_length() -> None:
+    data = Random(1).randbytes(70_000)
+
+    for size in (*range(300), len(data)):
+        assert zlib.crc32(data[:size]) == codec.checksum([data[:size]])
+        assert zlib.crc32(data) == codec.checksum([data[:size], data[size:]])
 
 
 @pytest.mark.parametrize(
@@ -148,8 +191,8 @@ def test_entries_beyond_a_limit_are_set_apart() -> None:
 
     (frame,) = opened(10).receive(publish_frame(0, range(4), entries))
 
-    assert [codec.u64(number) for number in range(3)] == frame.invalid
-    assert (entries[3:], 1) == (frame.entries, frame.messages)
+    assert b"".join(map(codec.u64, range(3))) == frame.invalid
+    assert (entries[3], 1) == (frame.entries, frame.messages)
 
 
 def test_a_subscription_may_lack_its_properties() -> None:

@@ -149,6 +149,7 @@ async def test_a_frame_with_more_entries_than_a_chunk_holds_is_split(
     await client.publish(1, range(5_000), [batch([b"", b""])] * 5_000)
 
     assert 2 * 4_096 == (await stats(client))["last_chunk_id"]
+    assert 4_999 == (await client.do(frames.QueryPublisherSequence, "named", "s")).number(8)
 
 
 async def test_each_credit_allows_one_chunk(

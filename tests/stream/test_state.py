@@ -13,6 +13,7 @@ from leveret.broker.queues.replicated import machine, stream_commands, stream_st
 from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.broker.queues.replicated.incoming import Origin
 from leveret.broker.queues.seams import read_record
+from leveret.stream import codec
 from tests.support.stream_client import batch, entry
 
 UID = 7
@@ -58,7 +59,8 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
             entries = [batch(one, 1) if one[1:] else entry(one[0]) for one in contents.values()]
             ids = b"".join(number.to_bytes(8) for number in contents)
             count = sum(map(len, contents.values()))
-            log.apply(stream_commands.append(UID, entries, count, reference=reference, ids=ids))
+            facts = {"entries": len(entries), "messages": count, "crc": codec.checksum(entries)}
+            log.apply(stream_commands.append(UID, entries, **facts, reference=reference, ids=ids))
             last = highest.get(reference, -1) if reference else -1
             highest[reference] = max(last, *what)
             if new := [body for n, one in contents.items() if n > last for body in one]:

@@ -87,9 +87,9 @@ class CatalogMachine:
             c.GrowShards: self._grow_shards,
         }
 
-    def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> c.Reply:
+    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> c.Reply:
         """Carry out one command and return the answer to its submitter."""
-        decoded = c.decode(command)
+        decoded = c.decode(bytes(command))
         if isinstance(decoded, c.Refusal):
             return decoded
         return self._handlers[type(decoded)](decoded)

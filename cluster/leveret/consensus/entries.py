@@ -20,7 +20,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from operator import attrgetter, itemgetter, methodcaller
+from operator import attrgetter, methodcaller
 from typing import Final, NamedTuple
 
 from leveret.consensus.errors import BadEntry
@@ -43,6 +43,8 @@ _LENGTH = struct.Struct("<I")
 _HEAD = _REGULAR + _PICKLE_HEAD
 _HEAD_SIZE = len(_HEAD) + _LENGTH.size
 _FRAME_SIZE = _HEAD_SIZE + len(_PICKLE_TAIL)
+PAYLOAD = slice(_HEAD_SIZE, -len(_PICKLE_TAIL))
+"""Where the payload is in a sealed command."""
 
 VERSION = 1
 FORMATTED = 0x80
@@ -68,7 +70,7 @@ class Batch(NamedTuple):
     boot: int
     sequence: int
     commands: int
-    body: bytes
+    body: bytes | memoryview
     needs: int = 1
     is_early: bool = False
 
@@ -78,18 +80,14 @@ new_batch: Final = partial(tuple.__new__, Batch)
 _needs = attrgetter("needs")
 
 
-def seal(payload: bytes) -> bytes:
-    """Put the frame around a payload."""
-    return b"".join((_HEAD, _LENGTH.pack(len(payload)), payload, _PICKLE_TAIL))
+def seal(*payload: bytes | memoryview) -> bytes:
+    """Put the frame around a payload, which may come in several parts."""
+    return b"".join((_HEAD, _LENGTH.pack(sum(map(len, payload))), *payload, _PICKLE_TAIL))
 
 
 def unseal(command: bytes) -> memoryview:
     """Return the payload of a sealed command, without a copy."""
-    return memoryview(command)[_HEAD_SIZE : len(command) - len(_PICKLE_TAIL)]
-
-
-payload_of: Callable[[bytes], bytes] = itemgetter(slice(_HEAD_SIZE, -len(_PICKLE_TAIL)))
-"""Return the payload of a sealed command as a copy."""
+    return memoryview(command)[PAYLOAD]
 
 
 def stamp_in(command: bytes) -> int:
@@ -152,15 +150,15 @@ def encode_commands(commands: Iterable[bytes]) -> bytes:
     return b"".join(parts)
 
 
-def encode_entry(stamp_ms: int, batches: Sequence[Batch]) -> bytes:
-    """Join batches to the payload of one entry."""
+def encode_entry(stamp_ms: int, batches: Sequence[Batch]) -> list[bytes | memoryview]:
+    """Return the payload of one entry in parts, which `seal` joins with a single copy."""
     needs = max(map(_needs, batches), default=1)
     version = VERSION if needs == 1 else FORMATTED | needs
-    parts = [_ENTRY.pack(version, stamp_ms, len(batches))]
+    parts: list[bytes | memoryview] = [_ENTRY.pack(version, stamp_ms, len(batches))]
     for node, boot, sequence, commands, body, _, _ in batches:
         parts.append(_BATCH.pack(node, boot, sequence, commands, len(body)))
         parts.append(body)
-    return b"".join(parts)
+    return parts
 
 
 class Entry(NamedTuple):
@@ -170,8 +168,8 @@ class Entry(NamedTuple):
     batches: list[tuple[Batch, int]]
 
 
-def decode_entry(payload: bytes, *, newest: int = NEWEST) -> Entry:
-    """Take a payload apart.
+def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
+    """Take a payload apart. If it is a view, the bodies of its batches are views too.
 
     Raises:
         NewerFormat: it takes a later format than `newest`.
@@ -207,14 +205,14 @@ def decode_entry(payload: bytes, *, newest: int = NEWEST) -> Entry:
     return Entry(stamp_ms, batches)
 
 
-def split_commands(batch: Batch) -> list[tuple[bytes, int]]:
+def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
     """Return each command of a batch and its offset in the batch's body.
 
     Raises:
         BadEntry: the lengths or the count do not add up.
     """
     body = batch.body
-    commands: list[tuple[bytes, int]] = []
+    commands: list[tuple[bytes | memoryview, int]] = []
     offset = 0
     for _ in range(batch.commands):
         start = offset + COMMAND_HEAD_SIZE

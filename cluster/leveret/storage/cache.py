@@ -21,10 +21,16 @@ class CommandCache:
         self.bytes_max = bytes_max
         self.bytes = 0
         self._commands: OrderedDict[int, bytes] = OrderedDict()
+        self._passing: dict[int, bytes] = {}
 
     def get(self, segment: int, offset: int) -> bytes | None:
         """Return the command of the record at `offset` of `segment`, if it is here."""
-        return self._commands.get(segment << 32 | offset)
+        key = segment << 32 | offset
+        return self._commands.get(key) or self._passing.get(key)
+
+    def put_passing(self, segment: int, offset: int, command: bytes) -> None:
+        """Remember a command only until the next one of this kind, so that it displaces nothing."""
+        self._passing = {segment << 32 | offset: command}
 
     def put(self, segment: int, offset: int, command: bytes) -> None:
         """Remember a command; forget the oldest ones beyond the bound.

@@ -35,7 +35,15 @@ from leveret.storage.disk import Disk, ReadFile
 from leveret.storage.errors import CorruptJournal, SyncFailed
 from leveret.storage.gate import Gate
 from leveret.storage.log import GroupLog
-from leveret.storage.records import HEADER_BYTES, MARK_BYTES, Kind, Record, head, parse
+from leveret.storage.records import (
+    HEADER_BYTES,
+    MARK_BYTES,
+    Kind,
+    Record,
+    encode_header,
+    head,
+    new_record,
+)
 from leveret.storage.recovery import recover
 from leveret.storage.reserve import Reserve, is_full
 from leveret.storage.segments import FOLDER, SEGMENT_BYTES_MAX, Tail, segment_name
@@ -236,17 +244,16 @@ class Journal:
         Raises:
             CorruptJournal: the segment holds something else there.
         """
-        size = HEADER_BYTES + row.length
-        data = self._open_file(row.segment).read(row.offset, size)
-        found = parse(memoryview(data), 0, row.segment)
-        if (
-            found is None
-            or found.kind not in (Kind.ENTRY, Kind.KEEP)
-            or (found.group, found.number, found.term) != (group, row.entry, row.term)
-        ):
-            reason = f"entry {row.entry} of Raft group {group} is damaged"
-            raise CorruptJournal(segment_name(row.segment), row.offset, reason)
-        return data[HEADER_BYTES:]
+        file = self._open_file(row.segment)
+        # Two reads, because it would take a copy to cut the header off a large command.
+        header = file.read(row.offset, HEADER_BYTES)
+        command = file.read(row.offset + HEADER_BYTES, row.length)
+        for kind in (Kind.ENTRY, Kind.KEEP):
+            record = new_record((kind, group, row.entry, row.term, command))
+            if header == encode_header(record, row.segment):
+                return command
+        reason = f"entry {row.entry} of Raft group {group} is damaged"
+        raise CorruptJournal(segment_name(row.segment), row.offset, reason)
 
     # For the reclaimer
 

@@ -325,8 +325,10 @@ class GroupLog:
             raise self._missing(index)
         return terms[position]
 
-    def command_at(self, index: int) -> bytes:
+    def command_at(self, index: int, *, is_passing: bool = False) -> bytes:
         """Return the command of an entry, from memory or from its segment.
+
+        is_passing: the reader won't come back to this entry, so it isn't worth room in the cache.
 
         Raises:
             NoSuchEntry: it is neither in the log nor live.
@@ -351,7 +353,7 @@ class GroupLog:
         if command is None:
             row = row or table.row(position)
             command = self._sink.read(self.number, row)
-            cache.put(row.segment, row.offset, command)
+            (cache.put_passing if is_passing else cache.put)(row.segment, row.offset, command)
         return command
 
     def entries(self, start: int, stop: int, *, bytes_max: int) -> list[tuple[bytes, int, int]]:

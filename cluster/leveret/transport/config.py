@@ -82,7 +82,10 @@ class TransportConfig:
     """
 
     receive_bytes: int = 256 * KIB
-    """The most that one `recv` takes: some hundred small messages or four bodies of 64 KiB."""
+    """What one `recv` takes: some hundred small messages or four bodies of 64 KiB.
+
+    After a `recv` that got this much, the next one takes up to four times as much.
+    """
 
     def __post_init__(self) -> None:
         assert 64 <= self.hello_max_bytes <= self.frame_max_bytes <= FRAME_BYTES_MAX

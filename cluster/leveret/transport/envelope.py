@@ -200,7 +200,7 @@ class Decoder:
             return len(chunk)
         size = self._size(partial)
         stop = start + size - len(partial)
-        partial += chunk[start:stop]
+        partial += memoryview(chunk)[start:stop]
         if len(partial) < size:
             return len(chunk)
         self._partial = bytearray()

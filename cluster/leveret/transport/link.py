@@ -254,14 +254,16 @@ class Link:
 
     async def _read(self) -> None:
         wire, config = self._wire, self._config
-        receive_bytes, turn = config.receive_bytes, this_turn()
+        size_max, turn = config.receive_bytes, this_turn()
         decoder = envelope.Decoder(
             frame_max_bytes=config.frame_max_bytes,
             unfinished_max_bytes=config.queue_limit_bytes,
         )
         try:
-            while chunk := await wire.receive(receive_bytes):
+            while chunk := await wire.receive(size_max):
                 self._heard = True
+                # A large buffer costs time even if little arrives, so its size follows the traffic.
+                size_max = config.receive_bytes * (1 if len(chunk) < config.receive_bytes else 4)
                 messages = decoder.feed(chunk)
                 with turn:
                     self._hand_on(messages)

@@ -5,7 +5,7 @@ A frame is `>I` size, `>H` key, `>H` version and the fields. All numbers are big
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class
@@ -17,13 +17,20 @@ from leveret.broker.queues.replicated.chunks import BATCH, IS_BATCH, SIZE
 from . import frames
 from .frames import Code, Frame, OffsetSpec, Publish, Refused, Request, Start
 
+try:
+    from ._entries import crc32, take_entries
+except ImportError:  # this installation has no compiled module
+    from zlib import crc32
+
+    take_entries = None  # type: ignore[assignment]
+
 FRAME_MAX: Final = 1 << 20
 """What the server proposes."""
 FRAME_BYTES_MAX: Final = 8 << 20
 """What it accepts. RabbitMQ 4.0 doesn't enforce the agreed size, so clients may exceed it."""
 LOGIN_FRAME_BYTES_MAX: Final = 8_192
-VIEW_BYTES: Final = 1_024
-"""Smaller entries are copied, because a copy is quicker than a view."""
+ID_BYTES: Final = 8
+"""Of a publishing id."""
 ITEMS_MAX: Final = 10_000
 """Of a list or map in a request."""
 
@@ -175,16 +182,20 @@ class Decoder:
     def _publish(self, data: bytes, at: int, end: int, *, has_values: bool) -> Publish:
         """Separate the entries from their ids: the only loop over published messages."""
         publisher, count = _PUBLISHER.unpack_from(data, at)
-        frame = Publish(publisher, [], [], 0, [], [], end - at)
+        size_bytes, size_max = end - at, self._message_size_max
         at += _PUBLISHER.size
-        if count * 12 > end - at:
+        if take_entries is not None and not has_values:
+            taken = take_entries(data, at, end, count, size_max, UNCOMPRESSED_BYTES_MAX)
+            if taken is not None:
+                return Publish(publisher, *taken, [], b"", size_bytes)
+        if count * (ID_BYTES + SIZE.size) > end - at:
             raise ValueError("the publish frame has too many entries")
-        add_id, add_entry = frame.ids.append, frame.entries.append
-        size_at, size_max = SIZE.unpack_from, self._message_size_max
+        ids, entries, invalid = [], [], []
+        values: list[str | None] = []
         value: str | None = None
-        view = memoryview(data)
+        size_at, batched = SIZE.unpack_from, 0
         for _ in range(count):
-            start = at + 8
+            start = at + ID_BYTES
             publishing_id = data[at:start]
             if has_values:
                 (length,) = _LENGTH.unpack_from(data, start)
@@ -202,17 +213,17 @@ class Decoder:
                 if at > end:
                     break
                 if not messages:
-                    frame.invalid.append(publishing_id)
+                    invalid.append(publishing_id)
                     continue
-                frame.messages += messages - 1
-            add_id(publishing_id)
-            add_entry(data[start:at] if size < VIEW_BYTES else view[start:at])
+                batched += messages - 1
+            ids.append(publishing_id)
+            entries.append(data[start:at])
             if has_values:
-                frame.values.append(value)
+                values.append(value)
         if at != end:
             raise ValueError("the sizes of the entries do not match the size of the frame")
-        frame.messages += len(frame.entries)
-        return frame
+        taken = b"".join(ids), b"".join(entries), len(entries) + batched
+        return Publish(publisher, *taken, values, b"".join(invalid), size_bytes)
 
 
 def text(value: str) -> bytes:
@@ -262,12 +273,21 @@ def close(code: Code, reason: str) -> bytes:
 
 def confirm(publisher: int, ids: bytes) -> bytes:
     """Encode the confirm for publishing ids, which are joined as they were on the wire."""
-    return frame(frames.CONFIRM, _PUBLISHER.pack(publisher, len(ids) // 8), ids)
+    return frame(frames.CONFIRM, _PUBLISHER.pack(publisher, len(ids) // ID_BYTES), ids)
 
 
-def publish_error(publisher: int, ids: Sequence[bytes], code: Code) -> bytes:
+def publish_error(publisher: int, ids: bytes, code: Code) -> bytes:
     """Encode the refusal of publishing ids."""
-    return frame(frames.PUBLISH_ERROR, u8(publisher), listed(one + u16(code) for one in ids))
+    refusals = (ids[at : at + ID_BYTES] + u16(code) for at in range(0, len(ids), ID_BYTES))
+    return frame(frames.PUBLISH_ERROR, u8(publisher), listed(refusals))
+
+
+def checksum(parts: Iterable[bytes]) -> int:
+    """Return the CRC-32 of a chunk's entries."""
+    value = 0
+    for part in parts:
+        value = crc32(part, value)
+    return value
 
 
 def deliver_head(

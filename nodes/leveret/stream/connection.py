@@ -37,7 +37,7 @@ from .descriptions import DescribeStreams
 from .frames import Code, Refused
 from .login import Codec, Login
 from .publisher import Publisher
-from .reading import is_set
+from .reading import LARGE_CHUNK_BYTES, is_set
 from .requests import Requests
 from .subscription import Subscription, Turns
 
@@ -53,8 +53,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-TURN_BYTES: Final = 1 << 20
+TURN_BYTES: Final = 256 * 1024
 """What a connection delivers before other actors have their turn."""
+READ_BYTES_MAX: Final = 512 * 1024
+"""What a connection reads at once. More wouldn't fit into the processor's cache."""
 UPDATE_WITHIN_S: Final = 60.0
 """How long a client may take to answer a consumer update. Its group waits meanwhile."""
 NEVER: Final = (SEQUENCE, 1 << 62)
@@ -446,7 +448,9 @@ class StreamConnection(OneChannelConnection[None]):
         self._submitted += 1
         self.flow.kept(size_bytes, is_published=is_published)
         is_early = not self._waits_for_sync.get(queue.uid, True)
-        self._hub.shard_of(queue).submit(command, applied, is_early=is_early)
+        # A large chunk gains nothing by waiting for others, so it is written during the last sync.
+        is_hasty = is_early or len(command) >= LARGE_CHUNK_BYTES
+        self._hub.shard_of(queue).submit(command, applied, is_hasty=is_hasty, is_early=is_early)
 
     def ask_consumer(self, subscription: int, *, is_active: bool) -> int:
         self._correlation += 1
@@ -535,4 +539,4 @@ def _check_reference(reference: str) -> None:
 def stream(hub: Hub, *, is_tls: bool) -> Dialect:
     """Return what a node's listeners for the stream protocol speak."""
     actor = partial(StreamConnection, hub=hub, is_tls=is_tls)
-    return Dialect("stream", Codec, partial(Login, hub=hub), actor, read_bytes_max=codec.FRAME_MAX)
+    return Dialect("stream", Codec, partial(Login, hub=hub), actor, read_bytes_max=READ_BYTES_MAX)

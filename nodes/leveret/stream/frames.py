@@ -106,14 +106,15 @@ class Publish(Frame):
 
     KEY = 2
     publisher: int
-    ids: list[bytes]
-    """The publishing id of each entry, as it is on the wire."""
-    entries: list[bytes | memoryview]
+    ids: bytes
+    """The publishing ids of the entries, 8 bytes each, as they are on the wire."""
+    entries: bytes
+    """The entries without their ids, as a chunk contains them."""
     messages: int
     values: list[str | None]
     """The filter value of each entry; empty in version 1 of the frame."""
-    invalid: list[bytes]
-    """The ids of entries that exceed a limit. They aren't in the other lists."""
+    invalid: bytes
+    """The ids of entries that exceed a limit. The other fields leave these entries out."""
     size_bytes: int
 
 

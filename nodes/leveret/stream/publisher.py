@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import accumulate, compress
+from itertools import accumulate, compress, islice
 from operator import lt
+from struct import unpack
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.replicated import machine, stream_commands
@@ -12,13 +13,15 @@ from leveret.broker.queues.replicated.chunks import entries_in
 from leveret.consensus import Unknown
 
 from . import codec
+from .codec import ID_BYTES
 from .descriptions import PublisherSeen
-from .frames import Code
+from .frames import Code, Publish
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
     from leveret.catalog.model import Queue
 
-    from .frames import Publish
     from .seams import Host
 
 ENTRIES_MAX: Final = 4_096
@@ -35,7 +38,8 @@ class Publisher:
         self.queue = queue
         self.is_deleted = False
         self._published = self._confirmed = self._errored = 0
-        self._gathered: Publish | None = None
+        self._gathered: list[Publish] = []
+        self._gathered_bytes = self._gathered_entries = 0
 
     def describe(self) -> PublisherSeen:
         """Return what operators see."""
@@ -50,59 +54,55 @@ class Publisher:
 
     def publish(self, frame: Publish) -> None:
         """Add a frame to the next chunk."""
-        self._published += len(frame.ids) + len(frame.invalid)
+        self._published += (len(frame.ids) + len(frame.invalid)) // ID_BYTES
         if frame.invalid:
             self._refuse(frame.invalid, Code.PRECONDITION_FAILED)
-        gathered = self._gathered
-        if (
-            gathered is None
-            or gathered.size_bytes + frame.size_bytes > self._host.chunk_bytes_max
-            or len(gathered.ids) + len(frame.ids) > ENTRIES_MAX
-            or bool(gathered.values) != bool(frame.values)
+        if len(frame.ids) > ENTRIES_MAX * ID_BYTES:
+            singles = _singles(frame)
+            while part := list(islice(singles, ENTRIES_MAX)):
+                self._gather(_joined(part))
+        elif frame.ids:
+            self._gather(frame)
+
+    def _gather(self, frame: Publish) -> None:
+        entries = len(frame.ids) // ID_BYTES
+        if self._gathered and (
+            self._gathered_bytes + frame.size_bytes > self._host.chunk_bytes_max
+            or self._gathered_entries + entries > ENTRIES_MAX
+            or bool(self._gathered[0].values) != bool(frame.values)
         ):
             self.submit()
-            self._gathered = frame
-            return
-        gathered.ids += frame.ids
-        gathered.entries += frame.entries
-        gathered.values += frame.values
-        gathered.messages += frame.messages
-        gathered.size_bytes += frame.size_bytes
+        self._gathered.append(frame)
+        self._gathered_bytes += frame.size_bytes
+        self._gathered_entries += entries
 
     def submit(self) -> None:
         """Append what was gathered to the stream."""
-        frame, self._gathered = self._gathered, None
-        if frame is None or not frame.ids:
+        gathered, self._gathered = self._gathered, []
+        self._gathered_bytes = self._gathered_entries = 0
+        if not gathered:
             return
-        if len(frame.ids) <= ENTRIES_MAX:
-            self._append(frame.ids, frame.entries, frame.values, frame.messages)
-            return
-        has_batches = frame.messages > len(frame.ids)
-        for start in range(0, len(frame.ids), ENTRIES_MAX):
-            part = slice(start, start + ENTRIES_MAX)
-            entries = frame.entries[part]
-            messages = _messages_in(entries) if has_batches else len(entries)
-            self._append(frame.ids[part], entries, frame.values[part], messages)
-
-    def _append(
-        self,
-        ids: list[bytes],
-        entries: list[bytes | memoryview],
-        values: list[str | None],
-        messages: int,
-    ) -> None:
-        confirmed = b"".join(ids)
-        stored = partial(self._stored, confirmed, messages)
+        ids = b"".join([frame.ids for frame in gathered])
+        messages = sum([frame.messages for frame in gathered])
+        stored = partial(self._stored, ids, messages)
         self._host.count_published(messages)
-        numbered = confirmed if self.reference else b""
-        if self.reference and not all(map(lt, ids, ids[1:])):
-            # The stream only drops duplicates at the start of a chunk.
-            is_new = [*map(lt, accumulate(ids, max, initial=b""), ids)]
-            numbered = b"".join(compress(ids, is_new))
-            entries, values = [*compress(entries, is_new)], [*compress(values, is_new)]
-            messages = _messages_in(entries)
+        if self.reference:
+            numbers = unpack(f">{len(ids) // ID_BYTES}Q", ids)
+            if not all(map(lt, numbers, numbers[1:])):
+                # The stream only drops duplicates at the start of a chunk.
+                is_new = map(lt, accumulate(numbers, max, initial=-1), numbers)
+                new = _joined([*compress(_singles(_joined(gathered)), is_new)])
+                gathered, ids, messages = [new], new.ids, new.messages
+        parts = [frame.entries for frame in gathered]
         command = stream_commands.append(
-            self.queue.uid, entries, messages, reference=self.reference, ids=numbered, values=values
+            self.queue.uid,
+            parts,
+            entries=len(ids) // ID_BYTES,
+            messages=messages,
+            crc=codec.checksum(parts),
+            reference=self.reference,
+            ids=ids if self.reference else b"",
+            values=[value for frame in gathered for value in frame.values],
         )
         self._host.submit(self.queue, command, stored, is_published=True)
 
@@ -110,17 +110,33 @@ class Publisher:
         if self.is_deleted:
             return  # its number may belong to another publisher by now
         if reply == machine.OK or reply is Unknown.REPLY:
-            self._confirmed += len(ids) // 8
+            self._confirmed += len(ids) // ID_BYTES
             self._host.count_confirmed(messages)
             self._host.send_stored(self.queue, codec.confirm(self.number, ids))
         else:
-            code = Code.NO_STREAM if reply == machine.GONE else Code.INTERNAL_ERROR
-            self._refuse([ids[at : at + 8] for at in range(0, len(ids), 8)], code)
+            self._refuse(ids, Code.NO_STREAM if reply == machine.GONE else Code.INTERNAL_ERROR)
 
-    def _refuse(self, ids: list[bytes], code: Code) -> None:
-        self._errored += len(ids)
+    def _refuse(self, ids: bytes, code: Code) -> None:
+        self._errored += len(ids) // ID_BYTES
         self._host.send(codec.publish_error(self.number, ids, code))
 
 
-def _messages_in(entries: list[bytes | memoryview]) -> int:
-    return sum(count for _, _, count in entries_in(b"".join(entries)))
+def _singles(frame: Publish) -> Iterator[Publish]:
+    """Yield a frame for each entry of `frame`."""
+    for place, (start, end, messages) in enumerate(entries_in(frame.entries)):
+        own_id = frame.ids[place * ID_BYTES : (place + 1) * ID_BYTES]
+        entry, values = frame.entries[start:end], frame.values[place : place + 1]
+        yield Publish(frame.publisher, own_id, entry, messages, values, b"", ID_BYTES + len(entry))
+
+
+def _joined(parts: Sequence[Publish]) -> Publish:
+    """Return one frame with the entries of several."""
+    return Publish(
+        parts[0].publisher,
+        b"".join(part.ids for part in parts),
+        b"".join(part.entries for part in parts),
+        sum(part.messages for part in parts),
+        [value for part in parts for value in part.values],
+        b"",
+        sum(part.size_bytes for part in parts),
+    )

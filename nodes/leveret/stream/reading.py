@@ -16,12 +16,14 @@ from .frames import OffsetSpec, Start
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.replicated.state import QueueState
-    from leveret.broker.queues.seams import Entries
 
 CONVERTED_MAX: Final = 500
 """Messages of other protocols in one chunk."""
 CONVERTED_BYTES_MAX: Final = 64 * 1024
+LARGE_CHUNK_BYTES: Final = 64 * 1024
+"""Such a chunk is worth a write and a read of its own."""
 
 
 class Wanted(NamedTuple):
@@ -75,20 +77,20 @@ def _since(state: QueueState, time_ms: int) -> int:
 
 
 def read_chunk(
-    log: Entries, state: QueueState, sequence: int, wanted: Wanted | None
+    log: Shard, state: QueueState, sequence: int, wanted: Wanted | None
 ) -> tuple[StoredChunk, bytes | memoryview | None]:
     """Return the chunk that contains a live message, and its entries unless `wanted` skips them."""
     chunk = None if state.stream is None else state.stream.chunks.containing(sequence)
     if chunk is None:
         return _converted(log, state, sequence, wanted)
-    entry = log.read(chunk.log_entry)
+    entry = log.read(chunk.log_entry, is_passing=chunk.size >= LARGE_CHUNK_BYTES)
     if wanted is not None and not wanted.matches(chunk.values(entry)):
         return chunk, None
     return chunk, entry[chunk.offset : chunk.offset + chunk.size]
 
 
 def _converted(
-    log: Entries, state: QueueState, first: int, wanted: Wanted | None
+    log: Shard, state: QueueState, first: int, wanted: Wanted | None
 ) -> tuple[StoredChunk, bytes | None]:
     """Make a chunk of consecutive messages that arrived in the same second."""
     stamp_ms, stop = 0, state.next

@@ -167,7 +167,7 @@ async def test_an_exchange_goes_on_however_often_it_crashes_and_confirms_nothing
 def rot(node: Lab) -> None:
     """Let no entry of the shard be readable any more."""
 
-    def entry(index: int) -> memoryview:
+    def entry(index: int, *, is_passing: bool) -> memoryview:
         raise CorruptJournal("segment", index, "damaged")
 
     node.shard_group.entry = entry  # type: ignore[method-assign]

@@ -170,13 +170,15 @@ class Group(Actor[GroupMessage]):
         while member.outbox.pending_bytes > member.config.pending_bytes_high:
             await member.room.park()
 
-    def entry(self, index: int) -> memoryview:
+    def entry(self, index: int, *, is_passing: bool = False) -> memoryview:
         """Return the content of log entry `index`, which the machine counts as live.
+
+        is_passing: see `GroupLog.command_at`.
 
         Raises:
             NoSuchEntry: it is neither in the log nor live.
         """
-        return unseal(self.member.log.command_at(index))
+        return unseal(self.member.log.command_at(index, is_passing=is_passing))
 
     def on_role(self, listener: Callable[[], None]) -> None:
         """Call `listener` after leader, term or readiness have changed."""

@@ -406,7 +406,7 @@ class Member:
 
     # Applying. Called by the engine, in the constructor too.
 
-    def _apply(self, index: int, payload: bytes) -> None:
+    def _apply(self, index: int, payload: memoryview) -> None:
         self.applied.apply(index, payload)
         self.stamps.follow(self.applied.stamp_ms)
         # While a ready leader has entries in flight, all that is applied is its own.

@@ -108,7 +108,7 @@ class Submissions:
             if leader == self._node:
                 self._take_in(batch)
             else:
-                self._send(leader, Submit(*batch[1:]))
+                self._send(leader, Submit._make(batch[1:]))
         return True
 
     def offer(self, batch: Batch) -> None:
@@ -165,7 +165,7 @@ class Submissions:
                 batch.node in engine.configuration.voters for batch in batches
             )
             payload = encode_entry(self._stamps.now_ms(), batches)
-            is_taken = engine.propose(payload, is_early=is_early)
+            is_taken = engine.propose(*payload, is_early=is_early)
             assert is_taken, "a ready leader without a transfer refused an entry"
             self.in_flight += 1
             # What the catalog's group decides counts on all nodes, at once.

@@ -19,9 +19,9 @@ from enum import Enum
 from leveret.consensus.config import EngineConfig
 from leveret.consensus.entries import (
     NO_OP,
+    PAYLOAD,
     configuration_in,
     holds_configuration,
-    payload_of,
     seal,
     seal_configuration,
 )
@@ -127,7 +127,7 @@ class Engine:
         configuration: Configuration,
         log: GroupLog,
         durability: Durability,
-        apply: Callable[[int, bytes], None],
+        apply: Callable[[int, memoryview], None],
         now_s: Callable[[], float],
         rng: random.Random,
         is_congested: Callable[[NodeId], bool] = lambda _: False,
@@ -249,16 +249,16 @@ class Engine:
 
     # Input.
 
-    def propose(self, payload: bytes, *, is_early: bool = False) -> bool:
+    def propose(self, *payload: bytes | memoryview, is_early: bool = False) -> bool:
         """Append an entry if this member is a ready leader, else return False.
 
         The entry may still be lost with the leadership; only `apply` tells that it is not.
 
         is_early: members may apply it as soon as a majority has it in memory (see `early`).
         """
-        is_taken = self._propose(seal(payload))
+        is_taken = self._propose(seal(*payload))
         if is_early and is_taken and not self.is_alone:
-            self._early.proposed(len(payload))
+            self._early.proposed(sum(map(len, payload)))
         return is_taken
 
     def propose_configuration(self, configuration: Configuration) -> bool:
@@ -471,11 +471,11 @@ class Engine:
                     # Noted when it was appended, unless that was before this process.
                     self._configurations.add(index, configuration_in(command))
                 elif command != NO_OP:
-                    self._apply(index, payload_of(command))
+                    self._apply(index, memoryview(command)[PAYLOAD])
                 self.applied_index = index
         return self.applied_index < last
 
-    def _apply(self, index: int, payload: bytes) -> None:
+    def _apply(self, index: int, payload: memoryview) -> None:
         try:
             self._apply_to(index, payload)
         except (ConsensusError, NewerFormat) as error:

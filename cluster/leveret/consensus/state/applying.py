@@ -49,7 +49,7 @@ class _Step(NamedTuple):
 
     entry: int
     stamp_ms: int
-    command: bytes
+    command: bytes | memoryview
     offset: int
 
 
@@ -102,7 +102,7 @@ class Applied:
         completed, self.completed = self.completed, []
         return completed
 
-    def apply(self, index: int, payload: bytes) -> None:
+    def apply(self, index: int, payload: memoryview) -> None:
         """Apply an entry.
 
         Raises:
@@ -146,7 +146,7 @@ class Applied:
             self._aside.add((step.entry, step.offset))
             self._compute_again(step)
             self._tell_put_aside(
-                PutAside(self._group, step.entry, step.offset, step.command, reason)
+                PutAside(self._group, step.entry, step.offset, bytes(step.command), reason)
             )
             return self._machine.refusal
 
@@ -221,11 +221,12 @@ class Machine(Protocol):
         """The reply to a command that was put aside."""
         ...
 
-    def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> object:
+    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
         """Apply one command and return the reply for its submitter.
 
         index: of the log entry that holds the command.
         stamp_ms: the leader's wall clock, never less than an earlier entry's.
+        command: may be a view of the entry, so copy what the state keeps of it.
         offset: where the command begins in `Group.entry(index)`, in bytes.
         """
         ...

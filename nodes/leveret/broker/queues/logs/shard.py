@@ -51,7 +51,7 @@ class ReplicatedGroup(Protocol):
     def now_ms(self) -> int:
         """Return the time that an entry would be stamped with now."""
 
-    def entry(self, index: int) -> memoryview:
+    def entry(self, index: int, *, is_passing: bool = False) -> memoryview:
         """Return the content of log entry `index`, which holds something live."""
 
     def on_role(self, listener: Callable[[], None]) -> None:
@@ -150,9 +150,9 @@ class Shard:
         """Call `done` when this node has applied all that was committed before the call."""
         self._group.barrier(done)
 
-    def read(self, entry: int) -> memoryview:
-        """Return the content of log entry `entry`."""
-        return self._group.entry(entry)
+    def read(self, entry: int, *, is_passing: bool = False) -> memoryview:
+        """Return the content of log entry `entry`. is_passing: don't keep it in the cache."""
+        return self._group.entry(entry, is_passing=is_passing)
 
     def drop(self, uid: int) -> None:
         """Remove a queue that the catalog no longer has; the leader's task."""

@@ -343,7 +343,7 @@ class ShardMachine:
         """The streams that have groups of consumers; an index, and no part of the snapshot."""
         self._effects: list[Effect] = []
 
-    def apply(self, index: int, stamp_ms: int, command: bytes, offset: int) -> object:
+    def apply(self, index: int, stamp_ms: int, command: bytes | memoryview, offset: int) -> object:
         """Apply one command of log entry `index`, found at byte `offset` of that entry."""
         (length,) = _LENGTH.unpack_from(command)
         head = msgpack.unpackb(memoryview(command)[4 : 4 + length], use_list=False)

@@ -43,8 +43,6 @@ STEP_DOWN: Final = 20
 LEAVE: Final = 21
 OPERATIONS: Final = frozenset(range(APPEND, LEAVE + 1))
 
-LARGE_BYTES: Final = 4_096
-
 _LENGTH: Final = Struct("<I")
 _ID: Final = Struct(">Q")
 _pack: Final = msgpack.Packer().pack
@@ -62,20 +60,20 @@ class Facts(NamedTuple):
 
 def append(
     uid: int,
-    entries: Sequence[bytes | memoryview],
-    messages: int,
+    parts: Sequence[bytes],
     *,
+    entries: int,
+    messages: int,
+    crc: int,
     reference: str = "",
     ids: bytes = b"",
     values: Sequence[str | None] = (),
 ) -> bytes:
-    """Return the command that appends a chunk, without the entries that the stream already has."""
-    # A checksum of each large entry is quicker than one more copy of them all.
-    parts = entries if len(entries[0]) > LARGE_BYTES else [b"".join(entries)]
-    crc, size = 0, sum(map(len, parts))
-    for part in parts:
-        crc = zlib.crc32(part, crc)
-    head = _pack((APPEND, uid, len(entries), messages, size, crc, reference, ids))
+    """Return the command that appends a chunk, without the entries that the stream already has.
+
+    parts: the bytes of the chunk's entries, in any number of pieces.
+    """
+    head = _pack((APPEND, uid, entries, messages, sum(map(len, parts)), crc, reference, ids))
     return b"".join((_LENGTH.pack(len(head)), head, *parts, _pack(values) if values else b""))
 
 
