@@ -109,8 +109,10 @@ class Visited(NamedTuple):
 
 
 @asynccontextmanager
-async def visited(driver: object, *, loopback: bool = False) -> AsyncIterator[Visited]:
-    settings = {"management.listen": "127.0.0.1:0"}
+async def visited(
+    driver: object, *, loopback: bool = False, **settings: str
+) -> AsyncIterator[Visited]:
+    settings["management.listen"] = "127.0.0.1:0"
     async with broker(loopback=loopback, settings=settings) as here:
         [url] = here.management_urls
         yield Visited(here, Visitor(driver, url))

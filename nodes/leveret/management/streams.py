@@ -43,6 +43,7 @@ async def show_stream_publishers(call: Call, vhost: str | None = None) -> object
 @route(
     "GET /api/stream/consumers",
     "GET /api/stream/consumers/{vhost}",
+    "GET /api/stream/consumers/{vhost}/{queue}",
     "GET /api/stream/connections/{vhost}/{name}/consumers",
 )
 async def show_stream_consumers(call: Call, vhost: str | None = None) -> object:

@@ -6,16 +6,13 @@ import { useLive } from "./live.js";
 import { Action, Answer, at, Badge, Empty, Facts, Filter, Link, Name, Pages, say, Table } from "./parts.js";
 import { useVhosts, VHOST, withVhost } from "./queues.js";
 import { StreamClients } from "./streams.js";
-import { ago, count, number, rate, size } from "./texts.js";
+import { ago, count, nameIn, number, rate, size } from "./texts.js";
 import { text } from "./values.js";
 
 /** The name that a program gave its connection, or its library and its address. */
 export function clientName({ user_provided_name: own, client_properties: client, peer_host, peer_port }) {
   return text(own || client?.connection_name || `${text(client?.product) || "client"} at ${peer_host}:${peer_port}`);
 }
-
-/** The same from the broker's name of a connection, which ends with the client's: `… (web shop)`. */
-export const nameIn = (name) => /\((.*)\)$/s.exec(name)?.[1] ?? name.split(" -> ")[0];
 
 function List({ kind, title, query, columns, keyOf, empty }) {
   const { name = "", page = "1", sort = "", down = "" } = query;
@@ -80,11 +77,11 @@ export function Connection({ names: [, name] }) {
     ]} /></section>
     ${one.protocol === "stream" && html`<${StreamClients} of=${one} />`}
     ${one.protocol === "AMQP 1-0" && html`<${Links} of=${place} />`}
-    <section><h2>Channels</h2><${Answer} of=${channels}>${(rows) =>
+    ${one.protocol !== "stream" && html`<section><h2>Channels</h2><${Answer} of=${channels}>${(rows) =>
       rows.length
         ? html`<${Table} label="Channels" columns=${CHANNELS.slice(2)} rows=${rows} keyOf=${(channel) => channel.name} />`
         : html`<p class="quiet">This connection has no open channel.</p>`
-    }</${Answer}></section>`}</${Answer}>`;
+    }</${Answer}></section>`}`}</${Answer}>`;
 }
 
 const LINKS = [

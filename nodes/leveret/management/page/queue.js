@@ -3,14 +3,14 @@
 import { html, useEffect, useState } from "./html.js";
 import { call, get, path } from "./api.js";
 import { Chart } from "./charts.js";
-import { nameIn } from "./clients.js";
 import { Diagnosis } from "./diagnosis.js";
 import { begin, remember, useLive } from "./live.js";
 import { Messages, moveAll } from "./messages.js";
 import { Action, Answer, at, Empty, Facts, Form, Link, Name, say, Table, tell } from "./parts.js";
 import { publish, publishFields, Samples } from "./publishing.js";
 import { DeadLetterTarget, Features, isEmpty, State } from "./queues.js";
-import { count, number, rate, size } from "./texts.js";
+import { ClientsOfStream } from "./streams.js";
+import { count, nameIn, number, rate, size } from "./texts.js";
 import { text } from "./values.js";
 
 export function Queue({ names: [, vhost, name] }) {
@@ -28,6 +28,7 @@ export function Queue({ names: [, vhost, name] }) {
         ? html`<p class="quiet">Only the connection that declared this queue can read or change it.</p>`
         : html`<${Actions} queue=${seen} place=${place} bindings=${bound.length} />`}
       <${Numbers} queue=${seen} place=${place} />
+      ${seen.type === "stream" && html`<${ClientsOfStream} of=${seen} />`}
       <${Diagnosis} place=${place} />
       ${!seen.exclusive && html`<${Messages} queue=${seen} place=${place} />`}
       <section><h2>Publish to this queue</h2>
@@ -63,13 +64,13 @@ function Actions({ queue, place, bindings }) {
   const lost = queue.messages == null ? "all its messages" : `${count(queue.messages, "message")} (not counting delayed ones)`;
   return html`<div class="bar">
     <button type="button" onClick=${act}>${isPaused ? "Resume" : "Pause"}</button>
-    <${Action} label="Move messages" title=${say`Move messages from ${name}`} submit="Move"
+    ${queue.type !== "stream" && html`<${Action} label="Move messages" title=${say`Move messages from ${name}`} submit="Move"
       text=${`This queue has ${count(queue.messages_ready, "message")} to move. They keep their order, and none is lost or doubled if something fails on the way.`}
       fields=${[
         { name: "destination", label: "To queue", isNeeded: true },
         { name: "count", label: "Maximum number of messages", type: "number", value: queue.messages_ready },
       ]}
-      run=${(values) => moveAll(vhost, name, values.destination, Number(values.count))} />
+      run=${(values) => moveAll(vhost, name, values.destination, Number(values.count))} />`}
     <${Action} label="Purge" title=${say`Purge ${name}?`} submit=${`Delete ${count(queue.messages_ready, "message")}`} isDangerous run=${purge}
       text=${`${count(queue.messages_ready, "message")} will be deleted permanently.${held ? ` Consumers keep the ${number(held)} that they have not acknowledged yet.` : ""}`} />
     <${Action} label="Delete" title=${say`Delete queue ${name}?`} submit="Delete the queue" isDangerous run=${remove}

@@ -29,3 +29,6 @@ export function duration(ms) {
 export const ago = (ms) => `${duration(Date.now() - ms)} ago`;
 export const clock = (ms) => new Date(ms).toLocaleTimeString([], { hourCycle: "h23" });
 export const moment = (ms) => new Date(Number(ms)).toLocaleString();
+
+/** The client's name or address, taken from the broker's name of its connection: `… (web shop)`. */
+export const nameIn = (name) => /\((.*)\)$/s.exec(name)?.[1] ?? name.split(" -> ")[0];
