@@ -82,6 +82,28 @@ def test_the_next_of_many_delayed_messages_are_found_by_a_look_at_few(monkeypatc
     assert len(looked) < 10
 
 
+def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monkeypatch) -> None:
+    state = queue_with(0)
+    state.append(1, 0, array("I", [10] * 1_000), {"due": array("Q", range(5_000, 4_000, -1))})
+    dispatcher, taker = new_dispatcher(state), consumer(1)
+    dispatcher.add(taker)
+    dispatcher.look(0)
+    assert [] == dispatcher.dispatch()
+    walked, real = [], QueueState.live_from
+
+    def live_from(*arguments):
+        for found in real(*arguments):
+            walked.append(found)
+            yield found
+
+    monkeypatch.setattr(QueueState, "live_from", live_from)
+    dispatcher.alarms(4_002)
+
+    [(_, deliveries)] = dispatcher.dispatch()
+    assert [(999, False), (1_000, False)] == [(one.sequence, one.redelivered) for one in deliveries]
+    assert [] == walked
+
+
 def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(monkeypatch) -> None:
     state = queue_with(0)
     traits = {

@@ -39,6 +39,7 @@ any.  One message may go over."""
 ROUND_MESSAGE_BYTES: Final = 1024
 """What each counts there besides its own."""
 
+SKIPPED_MAX: Final = 100
 MARK_AHEAD: Final = 500
 """When fewer messages than this may still be delivered below the mark, it is moved on."""
 
@@ -647,6 +648,8 @@ class Dispatcher:
                 return
             is_suspect = sequence < self._suspect_below or sequence in self._seen
             yield Delivery(sequence, location, redelivered=is_suspect)
+        if len(self._ahead) > SKIPPED_MAX:  # or each round would walk over all delayed messages
+            self._pass_to(self._state.next)
 
     def _hand(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         sequence = delivery.sequence
