@@ -81,6 +81,8 @@ async def ask_leader(
                         **arguments,
                     )
                 except ControlError as error:
+                    if error.kind == "malformed" and leader != parts.admin.node:
+                        raise _too_old(queue, leader) from None
                     if error.text != _NOT_LEADING.text:
                         raise
             await trio.sleep(LOOK_S)
@@ -126,6 +128,14 @@ async def _ask(parts: NodeParts, queue: Queue, request: QueueRequest[R] | LeadAc
 
 def _leader(parts: NodeParts, queue: Queue) -> int | None:
     return parts.replicas.groups[queue.shard].leader if queue.shard else queue.home
+
+
+def _too_old(queue: Queue, leader: int) -> ControlError:
+    return ControlError(
+        "unavailable",
+        f'node {leader} leads queue "{queue.name}", but its version is too old for this request',
+        remedy="upgrade this node",
+    )
 
 
 def _no_leader(queue: Queue) -> ControlError:
