@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from contextlib import asynccontextmanager
 from urllib.parse import quote
 
@@ -204,3 +206,38 @@ async def test_the_actor_of_a_sleeping_run_ends_and_comes_back_for_a_signal(auto
         assert not any(uid in node.directory.awake for node in nodes)
         await run.signal_async("approved")
         assert await run is True
+
+
+async def test_a_leader_of_an_older_version_is_named_as_the_reason(autojump_clock) -> None:
+    async with shop_on(3) as (shop, here):
+        await shop.start()
+        nodes = [here.parts[number] for number in here.nodes]
+        shard = nodes[0].catalog.model.queue("/", "workflow.order/7").shard
+        leader = nodes[0].replicas.groups[shard].leader
+        del here.controls[leader]._table["node read_history"]
+        other = next(number for number in here.nodes if number != leader)
+
+        answer = await here.nodes[other].call("GET", f"{RUNS}/order/7")
+
+    assert 503 == answer.status
+    assert f"node {leader} leads" in answer.json["reason"]
+    assert "too old" in answer.json["reason"]
+
+
+async def test_the_actor_of_a_sleeping_run_is_freed_without_the_garbage_collector(
+    autojump_clock,
+) -> None:
+    async with shop_on() as (shop, here):
+        run = await shop.order.start_async("7", 7)
+        node = here.parts[1]
+        uid = node.catalog.model.queue("/", "workflow.order/7").uid
+        parts = node.directory.awake[uid]._actor, node.directory._desks[uid].lead
+        weak = list(map(weakref.ref, parts))
+        del parts
+        gc.disable()
+        try:
+            await trio.sleep(15)
+            assert [None, None] == [one() for one in weak]
+        finally:
+            gc.enable()
+        assert "RUNNING" == await run.status_async()

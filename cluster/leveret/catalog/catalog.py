@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol, TypeVar, cast
 
 import trio
@@ -79,25 +80,26 @@ class Catalog:
 
         Commands of this node are carried out in the order of their submission.
         """
-
-        def answer(reply: object) -> None:
-            # The group may answer before it tells that the batch was applied. Who submitted must
-            # find routers and caches up to date, so the news goes out first.
-            self._tell_listeners()
-            if isinstance(reply, Unknown):
-                # Carried out while this node was away. All commands may be repeated: the second
-                # time they change nothing, and say what is there.
-                self._group.submit(encoded, answer, needs=command.needs)
-                return
-            done(cast("Done[E] | Refusal", reply))
-
         try:
             encoded = encode(command)
         except UnicodeEncodeError:
             # A name whose bytes are not UTF-8 (clients may send any) has no MessagePack form.
             done(Refusal("malformed", "command", "a name is not UTF-8"))
             return
-        self._group.submit(encoded, answer, needs=command.needs)
+        self._group.submit(encoded, partial(self._answer, command, done), needs=command.needs)
+
+    def _answer(
+        self, command: Command[E], done: Callable[[Done[E] | Refusal], None], reply: object
+    ) -> None:
+        # The group may answer before it tells that the batch was applied. Who submitted must
+        # find routers and caches up to date, so the news goes out first.
+        self._tell_listeners()
+        if isinstance(reply, Unknown):
+            # Carried out while this node was away. All commands may be repeated: the second
+            # time they change nothing, and say what is there.
+            self.submit(command, done)
+        else:
+            done(cast("Done[E] | Refusal", reply))
 
     async def change(self, command: Command[E], within_s: float) -> Done[E]:
         """Carry out `command` and return the answer; edges only, a checkpoint.

@@ -26,7 +26,7 @@ from .queues.later_expiry import present_arguments
 from .queues.links import CHANNEL, QueueLinks
 from .queues.logs.last_messages import LastMessages
 from .queues.logs.queue_logs import QueueLogs
-from .queues.messages import Applied, Deleted, Detach, FeaturesChanged, QueueFailed, Wake
+from .queues.messages import Applied, Deleted, Detach, Farewell, FeaturesChanged, QueueFailed, Wake
 from .queues.parking import Parking
 from .queues.put_aside import PutAside
 from .queues.queue import QueueActor
@@ -254,6 +254,7 @@ class Directory:
         """End the actor of an idle queue, unless it was replaced or is quarantined."""
         if self.awake.get(uid) is ref and uid not in self._failures:
             del self.awake[uid], self._desks[uid], self._definitions[uid]
+            tell(ref, Farewell())
             ref.close()
 
     def _try_again(self, uid: int) -> None:
@@ -450,6 +451,7 @@ class Directory:
         self._definitions.pop(uid, None)
         if ref is not None:
             tell(ref, Deleted())
+            tell(ref, Farewell())
             ref.close()
 
     def end_deleted(self) -> None:

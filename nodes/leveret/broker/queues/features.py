@@ -108,6 +108,7 @@ class QueueFeatures:
 
 
 PLAIN = QueueFeatures()
+_CLASSIC: Final = {"x-queue-type": "classic"}
 
 
 def features_of(
@@ -125,7 +126,7 @@ def features_of(
     argument without "x-"; what `number` and `text` are asked for heeds both.
     durability: where neither says it.
     """
-    if not arguments and not definition:
+    if not definition and (not arguments or arguments == _CLASSIC):
         waits_for_sync = durability != "written"
         return QueueFeatures(vhost, name, auto_delete, waits_for_sync=waits_for_sync)
 

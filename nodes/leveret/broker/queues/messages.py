@@ -478,3 +478,7 @@ ForLead = Wake | GoOn | AskAgain | PublishRun
 
 class Deleted:
     """To the queue: it was deleted from the catalog."""
+
+
+class Farewell:
+    """To the queue's actor, as its last message: free your memory."""

@@ -39,6 +39,7 @@ from .messages import (
     Credit,
     Deleted,
     Detach,
+    Farewell,
     FeaturesChanged,
     Get,
     GiveBack,
@@ -88,6 +89,7 @@ QueueMessage = (
     | GoOn
     | AskAgain
     | Deleted
+    | Farewell
 )
 
 
@@ -248,6 +250,10 @@ class QueueActor(Actor[QueueMessage]):
                 self._forget_node(message.node)
             case Deleted():
                 self._end()
+            case Farewell():
+                # Without cycles, its 20 KB needn't wait for the garbage collector's rare full run.
+                self._lead = self._desk.lead = None
+                del self._front, self._succession
 
     def flush(self) -> None:
         """Submit what the batch brought, and hand out what is ready."""

@@ -14,7 +14,7 @@ from leveret.actors import Actor, Ref, Timers
 from .leader.lead import Lead
 from .seams import Desk
 
-IDLE_S: Final = 5.0
+IDLE_S: Final = 2.0
 """An actor ends after it has received nothing for this long, or for up to twice as long."""
 Watched = tuple[int, Ref[Any], Desk]
 """A queue's uid, with its actor and its desk."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import trio
 
-from leveret.actors import ActorStopped
+from leveret.actors import ActorStopped, this_turn
 from leveret.amqp import errors
 from leveret.broker.announcements.news import EVENT_EXCHANGE, EVENT_VHOST, EXCHANGE_OF_EVENTS
 from leveret.broker.queues.messages import Count, QueueFailed, QueueGone, QueueRequest
@@ -25,6 +25,7 @@ from leveret.catalog.commands import (
     Refusal,
 )
 from leveret.catalog.model import Entity, Queue
+from leveret.histories.records import is_history
 
 from .naming import is_mine
 
@@ -146,13 +147,18 @@ async def declare(channel: ChannelState, command: DeclareQueue) -> Done[Queue]:
             queue = cast("Queue", answer.entity)
             if queue.exclusive and is_mine(channel, queue):
                 channel.connection.exclusive_queues.own(queue)
+        if isinstance(answer, Done) and is_history(command.name):
+            # The run's start follows. If the actor runs by then, one sync stores both its copies.
+            channel.services.directory.queue(cast("Queue", answer.entity).uid)
         answers.append(answer)
         answered.set()
 
     catalog = channel.services.catalog
-    catalog.submit(command, done)
-    with trio.move_on_after(WITHIN_S):
-        await answered.wait()
+    with this_turn():  # a single node answers within the turn
+        catalog.submit(command, done)
+    if not answers:
+        with trio.move_on_after(WITHIN_S):
+            await answered.wait()
     if not answers:
         raise no_majority()
     if isinstance(answers[0], Refusal):

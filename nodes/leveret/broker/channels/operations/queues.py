@@ -73,11 +73,11 @@ async def declare_queue(channel: ChannelState, method: spec.QueueDeclare) -> Met
 def _near(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
     """Prefer a shard that this node leads: the client that declares a queue often uses it, too."""
     shards = channel.services.directory.logs.shards
+    if {shard.leader for shard in shards.values()} <= {None, command.node}:
+        return command
     led = tuple(number for number, shard in shards.items() if shard.leader == command.node)
     near = DeclareQueueNear(**asdict(command), shards=led)
-    is_known = near.needs <= channel.services.catalog.model.format
-    is_spread = any(shard.leader not in (None, command.node) for shard in shards.values())
-    return near if is_known and is_spread else command
+    return near if near.needs <= channel.services.catalog.model.format else command
 
 
 async def _make_queue(channel: ChannelState, method: spec.QueueDeclare) -> tuple[Queue, bool]:

@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, cast
+from weakref import WeakMethod
 
 from leveret.actors import Ref, tell
 from leveret.broker.publishing.run import ConnectionMessage
@@ -56,7 +57,7 @@ class Burying:
         self._log = queue_log
         self._context = context
         self._ref = ref
-        self._drop = drop
+        self._drop = WeakMethod(drop)  # the lead must not be part of a cycle
         self._annotations = annotations
         self._dead: deque[tuple[int, Reason]] = deque()
         """What is withdrawn, and is to be published."""
@@ -196,7 +197,9 @@ class Burying:
             self._tried.discard(sequence)
             lost.append(sequence)
         if lost:
-            self._drop(lost)
+            drop = self._drop()
+            assert drop is not None, "only the lead calls this"
+            drop(lost)
 
 
 def bury_refused(
