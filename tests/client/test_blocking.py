@@ -446,6 +446,35 @@ def test_what_is_published_together_leaves_in_one_piece(
     assert (1, []) == (len(written), woken)
 
 
+def test_a_message_declares_its_queue_or_fails_with_the_declaration(
+    connection: Connection, channel: Channel, name: str
+) -> None:
+    channel.publish_soon(b"hare", name, declare={}).result(timeout=30)
+    with connection.together():
+        refused = channel.publish_soon(b"fox", name, declare={"x-max-length": 5})
+        later = channel.publish_soon(b"leveret", name, declare={})
+
+    with pytest.raises(PreconditionFailed, match="x-max-length"):
+        refused.result(timeout=30)
+    later.result(timeout=30)
+    assert channel.delete_queue(name) == 2
+
+
+def test_a_message_that_is_sent_again_declares_its_queue_again(
+    connection: Connection, channel: Channel, name: str
+) -> None:
+    with connection.together():
+        done = channel.publish_soon(b"hare", name, mandatory=True, declare={})
+        connection._core.wire.take_output()
+        connection._core.wire.broken("the network has lost the message")
+    assert connection._transport is not None
+    connection._transport.wake()
+
+    done.result(timeout=30)
+
+    assert (1, 1) == (connection.recoveries, channel.delete_queue(name))
+
+
 def test_a_confirm_that_nobody_waits_for_any_more_harms_nothing(
     connection: Connection, channel: Channel, queue: str
 ) -> None:

@@ -149,6 +149,18 @@ class Declarations(Asking):
         topology = self._core.topology
         return Queue(answer.queue, answer.message_count, answer.consumer_count, topology)
 
+    def forget_queue(self, name: str) -> None:
+        """Don't declare this queue and its bindings again after a reconnect.
+
+        Example:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         await channel.declare_queue("hello")
+            ...         channel.forget_queue("hello")
+            >>> trio.run(main)
+        """
+        self._core.topology.forget_queue(name)
+
     async def declare_exchange(
         self,
         name: str,

@@ -38,7 +38,7 @@ HERE = "leveret.tasks.workflows"
 
 MISTAKES = {
     "keys differ between workers": (
-        "points",
+        "workers",
         Edit("leveret.histories.history:History.key", "self.start.id,", "f'{id(self)}',"),
     ),
     "two workers share a run": (
@@ -73,8 +73,8 @@ MISTAKES = {
         "points",
         Edit(
             f"{HERE}.activation:Activation._after_end",
-            "if self.reader.marks:",
-            "if self.reader.marks:\n    pass\nelif False:",
+            "if self.reader.marks or is_start_unsettled:",
+            "if self.reader.marks:\n    pass\nelif is_start_unsettled:",
         ),
     ),
     "the last outcome of a step counts": (

@@ -139,12 +139,16 @@ class Channel(Declarations):
         exchange: str = "",
         properties: Properties | None = None,
         mandatory: bool = False,
+        declare: Mapping[str, Value] | None = None,
     ) -> Future[None]:
         """Publish a message without waiting; the future is done when the broker has it.
 
         Its errors are those that `publish` raises. Cancelled, the message is not sent again after
         a loss; nor if its result is set by somebody else. Callbacks of the future run in the
         connection's own thread and must not wait.
+
+        declare: first declare the durable queue `routing_key` with these arguments. This saves a
+            round trip. The future also has the errors of `declare_queue`.
 
         Raises:
             Misuse: the channel has no confirms.
@@ -162,6 +166,11 @@ class Channel(Declarations):
             )
         octets = octets_of(body)
         header = template_of(properties).encode(len(octets))
+        first = None
+        if declare is not None:
+            first = spec.QueueDeclare(
+                queue=routing_key, durable=True, nowait=True, arguments=dict(declare)
+            )
 
         def told(pending: Outcome[None]) -> None:
             if done.done() and not done.cancelled():
@@ -176,7 +185,7 @@ class Channel(Declarations):
         with connection._lock:
             with connection.together():
                 pending = self._core.publish(
-                    exchange, routing_key, header, octets, mandatory=mandatory
+                    exchange, routing_key, header, octets, mandatory=mandatory, declare=first
                 )
             done: Future[None] = Future()  # made while the message is on its way
             pending.notify = told

@@ -35,7 +35,7 @@ from .requests import Requests
 from .settlements import Settlements
 from .topology import Topology
 from .transaction import Transaction
-from .window import PendingPublish, Window
+from .window import DeclaringPublish, PendingPublish, Window
 from .wire import Wire
 
 CONTROL: Final = 1
@@ -245,9 +245,18 @@ class ChannelCore:
     # Publishing
 
     def publish(
-        self, exchange: str, routing_key: str, header: bytes, body: bytes, *, mandatory: bool
+        self,
+        exchange: str,
+        routing_key: str,
+        header: bytes,
+        body: bytes,
+        *,
+        mandatory: bool,
+        declare: spec.QueueDeclare | None = None,
     ) -> PendingPublish:
         """Publish; without confirms the outcome is done at once.
+
+        declare: goes before the message, and has no answer but the message's confirm.
 
         Raises:
             MessageTooLarge: the broker would not take it.
@@ -261,8 +270,14 @@ class ChannelCore:
                 f"the message has {len(body)} octets, but the broker accepts at most "
                 f"{self._wire.body_max}: split it, or store it elsewhere and send a reference"
             )
-        pending = PendingPublish(exchange, routing_key, header, body, mandatory)
+        kind = PendingPublish if declare is None else DeclaringPublish
+        pending = kind(exchange, routing_key, header, body, mandatory)
         self.window.check(pending)
+        if declare is not None:
+            assert isinstance(pending, DeclaringPublish)
+            pending.declare = declare
+            if self.settlements.is_live:
+                self._wire.write(self.number, declare)
         self.published += 1
         if self.confirms:
             self.window.add(pending)
@@ -467,7 +482,10 @@ class ChannelCore:
             return
         guilty: Sequence[Outcome[object] | PendingPublish] = []
         suspect = self._asked.suspect(cause, error.reply_text)
-        if suspect is not None:
+        if cause == _DECLARE and not (suspect and suspect[0]):
+            # The broker confirms earlier messages before it closes the channel.
+            guilty = self.window.first_declaring()
+        if suspect is not None and not guilty:
             self._asked.remove(suspect[1])
             guilty = [suspect[1]]
         elif cause == _PUBLISH:
@@ -485,4 +503,5 @@ class ChannelCore:
 
 
 _PUBLISH: Final = (spec.BasicPublish.CLASS_ID, spec.BasicPublish.METHOD_ID)
+_DECLARE: Final = (spec.QueueDeclare.CLASS_ID, spec.QueueDeclare.METHOD_ID)
 _CLOSE: Final = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)

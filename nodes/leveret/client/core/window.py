@@ -84,6 +84,13 @@ class PendingPublish(Outcome[None]):
         return f"exchange {self.exchange!r} with routing key {self.routing_key!r}"
 
 
+class DeclaringPublish(PendingPublish):
+    """A message that is written after a declaration of its queue, also when it is sent again."""
+
+    __slots__ = ("declare",)
+    declare: spec.QueueDeclare
+
+
 class Window:
     """What one channel has published, and writes."""
 
@@ -169,7 +176,14 @@ class Window:
     def write_all(self) -> None:
         """Write again all that is not confirmed, in order."""
         for pending in self._pending:
+            if isinstance(pending, DeclaringPublish):
+                self._wire.write(self._number, pending.declare)
             self.write(pending)
+
+    def first_declaring(self) -> list[DeclaringPublish]:
+        """The first unconfirmed message that declares its queue, if there is one."""
+        waiting = (one for one in self._pending if not one.is_done)
+        return [one for one in waiting if isinstance(one, DeclaringPublish)][:1]
 
     def fail_all(self, error: ClientError) -> None:
         """Fail all that is not confirmed, and forget it."""

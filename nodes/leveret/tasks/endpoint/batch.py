@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.tasks import clock
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from leveret.client import Properties
     from leveret.tasks.routing import Queue
@@ -19,13 +19,17 @@ call of very many neither holds up a loop nor is too late for being long."""
 
 
 class Outgoing(NamedTuple):
-    """A message, and where it goes. queue: declared before, if it is not known to be there."""
+    """A message, and where it goes. queue: declared before, if it is not known to be there.
+
+    declare: the arguments of the durable queue `routing_key`, which is declared for this message.
+    """
 
     exchange: str
     routing_key: str
     properties: Properties
     body: bytes
     queue: Queue | None = None
+    declare: Mapping[str, Any] | None = None
 
 
 class Batch:

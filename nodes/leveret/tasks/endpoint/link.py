@@ -238,6 +238,7 @@ class Link:
                         exchange=outgoing.exchange,
                         properties=outgoing.properties,
                         mandatory=outgoing.queue is not None and not outgoing.exchange,
+                        declare=outgoing.declare,
                     )
                     sent.append((outgoing, done))
         if self._results is not None and len(sent) == 1:

@@ -227,6 +227,10 @@ class TrioLink:
             wanted = outgoing.queue
             if wanted is None:
                 continue
+            if outgoing.declare is not None:
+                name, arguments = outgoing.routing_key, outgoing.declare
+                make = partial(self.channel.declare_queue, name, arguments=arguments)
+                (await with_majority(self.connection, make)).forget()
             if not wanted.alias or wanted.exchange is None:
                 await self.declare(wanted)
             elif wanted.alias not in self._declared:  # the queues are the workers' own

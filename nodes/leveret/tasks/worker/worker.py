@@ -28,7 +28,7 @@ from leveret.tasks.endpoint.native import TrioLink, declare, is_over, patient
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.rates import per_second
 from leveret.tasks.routing import Queue
-from leveret.tasks.workflows.runs import serve
+from leveret.tasks.workflows.runs import THREADS_MAX, serve
 
 from . import control, lanes, permits
 from .answers import Answers
@@ -201,8 +201,7 @@ class Worker(Controlled):
                     signals.worker_process_init.send(None)
                 for task in self._lost.acknowledged:
                     running.start_soon(execution.lose, task, self._lost.how)
-                runs = partial(serve, link=link, in_thread=lanes.in_thread, stop=self._stop)
-                running.start_soon(runs, self.app.workflows.values())
+                running.start_soon(self._serve_workflows, link)
                 await self._take(link, taking, execution, running, task_status)
                 holding.give_back()
                 execution.close()
@@ -211,6 +210,14 @@ class Worker(Controlled):
         if self._pools.runs_here:
             signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
         signals.worker_shutdown.send(self)
+
+    async def _serve_workflows(self, link: TrioLink) -> None:
+        """Continue runs until the worker stops. Their steps have threads of their own."""
+        async with trio.open_nursery() as nursery:
+            places, limit = trio.CapacityLimiter(THREADS_MAX), trio.CapacityLimiter(THREADS_MAX)
+            threads = lanes.Lanes(nursery, places, limit)
+            await serve(self.app.workflows.values(), link, in_thread=threads.run, stop=self._stop)
+            threads.close()
 
     async def _leave_without_broker(self, connection: Connection, scope: trio.CancelScope) -> None:
         """Let a worker stop whose broker is gone: nobody takes the results of its last tasks."""

@@ -96,7 +96,8 @@ class Activation:
         reader, done = self.reader, None
         async with reader.holding(self._worker.link.connection, self._run):
             try:
-                done = await self._continue() if await reader.load(self._writer) else []
+                is_loaded = await reader.load(self._writer, self._wakeups)
+                done = await self._continue() if is_loaded else []
             except ClientError as error:
                 reader.error = error
             finally:
@@ -257,11 +258,12 @@ class Activation:
             for old in (records.IS_PAUSED, records.FAILURE):
                 await channel.unbind_queue(self._run, records.listing(name, old))
             return
-        found = await channel.declare_queue(self._run, passive=True)
         try:
             await channel.bind_queue(self._run, records.listing(name, state))
         finally:
-            found.forget()  # or the client would bind it again after each reconnect
+            channel.forget_queue(
+                self._run
+            )  # or the client would bind it again after each reconnect
 
     async def _pause(self, error: BaseException) -> list[Delivered]:
         """Record why the run can't continue, and try again later, when the code may be fixed."""
@@ -351,7 +353,9 @@ class Activation:
             meta = Meta.from_wire(self._replay.value(end))
         except Exception as error:  # noqa: BLE001 - the app may accept other content by now
             meta = meta_of(error)
-        if self.reader.marks:  # a worker may have died before it had told everybody
+        # A worker may have died before it had told everybody. The run's first one leaves no mark.
+        is_start_unsettled = any(record.id == history.start.id for record, _ in done)
+        if self.reader.marks or is_start_unsettled:
             self._is_reported = False
             await self._report_end(meta)
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from leveret.histories import records
@@ -10,6 +11,8 @@ from leveret.tasks import clock, content, states
 from leveret.tasks.endpoint.batch import Outgoing
 from leveret.tasks.routing import Queue
 
+_ARGUMENTS: Final = {"x-queue-type": "classic"}
+"""Of histories and queues of wake-ups. The default type of the virtual host won't do."""
 _OUTCOMES: Final = {
     states.SUCCESS: records.DONE,
     states.RETRY: records.TRIED,
@@ -22,9 +25,10 @@ def now_ms() -> int:
     return int(clock.now().timestamp() * 1000)
 
 
-def declared(name: str) -> Queue:
-    """Return a history or a queue of wake-ups. The default type of the virtual host won't do."""
-    return Queue(name, queue_arguments={"x-queue-type": "classic"})
+@lru_cache(maxsize=1024)
+def wakeups_of(workflow: str) -> Queue:
+    """Return the queue that wakes the runs of a workflow."""
+    return Queue(records.wakeups(workflow), queue_arguments=_ARGUMENTS)
 
 
 def with_value(record: Record, value: object, serializer: str) -> Record:
@@ -43,15 +47,16 @@ def to_history(record: Record, run: str) -> Outgoing:
 
 
 def to_run(record: Record, run: str) -> Outgoing:
-    """Return the message that stores a record, and wakes its run."""
-    queue = declared(records.wakeups(records.split(run)[0]))
+    """Return the message that stores a record, and wakes its run. A start creates the history."""
+    queue = wakeups_of(records.split(run)[0])
     properties = record.properties(now_ms(), run=run, CC=[queue.name])
-    return Outgoing("", run, properties, record.body, queue)
+    declare = _ARGUMENTS if record.kind == records.START else None
+    return Outgoing("", run, properties, record.body, queue, declare)
 
 
 def to_workers(record: Record, run: str, after_ms: int = 0) -> Outgoing:
     """Return the message that only wakes a run, now or later."""
-    queue = declared(records.wakeups(records.split(run)[0]))
+    queue = wakeups_of(records.split(run)[0])
     delay = {"x-delay": after_ms} if after_ms > 0 else {}
     properties = record.properties(now_ms(), run=run, **delay)
     return Outgoing("", queue.name, properties, record.body, queue)

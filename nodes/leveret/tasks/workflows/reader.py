@@ -2,7 +2,8 @@
 
 The worker is the exclusive consumer of the history. It acknowledges no record that counts, so all
 of them return to the queue when it leaves. It begins by writing a mark: when the mark comes back,
-it has read the whole history.
+it has read the whole history. The first worker of a run needs no mark, because no worker has
+written anything yet, and because it keeps the start's wake-up until it leaves.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ NO_TIMEOUT: Final = {"x-consumer-timeout": 0}
 """A worker holds a run for as long as its steps take."""
 RECORDS_AT_ONCE: Final = 500
 """A replay lets other tasks run after so many records."""
+START_WITHIN_S: Final = 0.05
+"""How long a worker waits for the start of a new run, before it reads the history with a mark."""
 STRAY_MS: Final = 600_000
 """How long an outcome stays that belongs to no step. Nodes get their answers in this way."""
 DEATHS_WITHIN_MS: Final = 600_000
@@ -115,8 +118,15 @@ class Reader:
                 await self._news.wait()
         self._news = trio.Event()
 
-    async def load(self, writer: Writer) -> bool:
+    async def load(self, writer: Writer, wakeups: list[Delivered]) -> bool:
         """Read the whole history; return False if the worker must leave before that."""
+        if await self._is_first(wakeups):
+            while self.arrived:
+                self.read()
+            self.is_loaded = not self.must_leave
+            return self.is_loaded
+        starts = (message for record, message in wakeups if record.kind == records.START)
+        self._mark.after = int(any(message.redelivered for message in starts))
         await writer.write(self._mark)
         read: list[Delivered] = []
         while self._own_mark is None:
@@ -136,9 +146,22 @@ class Reader:
             if record.epoch or record.place:
                 break
             self.deaths += record.kind == records.MARK and record.at_ms > since_ms
+        else:  # the earliest mark says whether the run's first worker has died before it
+            self.deaths += next(one for one, _ in read if one.kind == records.MARK).after > 0
         await self._tidy(read)
         self.is_loaded = True
         return True
+
+    async def _is_first(self, wakeups: list[Delivered]) -> bool:
+        """Say whether the broker has never delivered the run's start before, from either queue."""
+        start, wakeup = wakeups[0]
+        if len(wakeups) > 1 or start.kind != records.START or wakeup.redelivered or start.tries:
+            return False
+        if not self.arrived:
+            await self.wait(START_WITHIN_S)
+        if not self.arrived or self.arrived[0].redelivered:
+            return False
+        return self.arrived[0].properties.message_id == start.id
 
     def read(self) -> Delivered:
         """Add the next record that has arrived to the history, and return it."""

@@ -34,6 +34,12 @@ log = logging.getLogger("leveret.tasks.workflows")
 WAKEUPS_MAX: Final = 200
 """Wake-ups of one workflow that a worker holds. Each run in its memory has one, and a channel."""
 CROWDED: Final = WAKEUPS_MAX * 3 // 4
+THREADS_MAX: Final = 40
+"""Plain functions of all runs in a worker that run at the same time."""
+GATHER_S: Final = 0.05
+"""The longest time that a wake-up waits for others, if many runs are woken in a row."""
+GAP_S: Final = 0.008
+"""After this time without a further wake-up, those that have come wait no longer."""
 AGAIN_S: Final = 1.0
 """The pause after an error of the broker."""
 AGAIN_MAX_S: Final = 30.0
@@ -56,7 +62,7 @@ async def serve(
 ) -> None:
     """Continue runs until `stop` is set, and return when their last steps have ended.
 
-    in_thread: runs functions, as `trio.to_thread.run_sync`.
+    in_thread: runs a function in a thread.
     """
     known = list(workflows)
     if known and link.connection.guarantee != "exactly once":
@@ -93,7 +99,7 @@ class Runs:
     def __init__(
         self, workflow: Workflow[..., Any], link: TrioLink, in_thread: InThread, stop: trio.Event
     ) -> None:
-        self.queue = messages.declared(records.wakeups(workflow.name))
+        self.queue = messages.wakeups_of(workflow.name)
         self._workflow = workflow
         self._link = link
         self._stop = stop
@@ -101,10 +107,17 @@ class Runs:
         self._wakeups: dict[str, list[Delivered]] = {}
         """By the queues with the histories."""
         self._active: dict[str, Activation] = {}
+        self._gathered: list[str] = []
+        """The runs of the next group."""
+        self._group: set[str] = set()
+        """The runs of the latest group that are still in this worker."""
+        self._group_ends = trio.CancelScope()
+        self._is_gathering = False
 
     async def consume(self) -> None:
         """Continue runs until the worker stops."""
         self._wakeups.clear()
+        self._gathered, self._is_gathering = [], False
         async with self._link.connection.channel() as channel, trio.open_nursery() as self._nursery:
             await self._declare_listings()
             async with channel.consume(
@@ -149,7 +162,30 @@ class Runs:
                 self._active[run].reader.notify()
         else:
             self._wakeups[run] = [wakeup]
-            self._nursery.start_soon(self._attend, run, self._wakeups[run])
+            self._gathered.append(run)
+            if not self._is_gathering:
+                self._is_gathering = True
+                self._nursery.start_soon(self._begin_groups)
+
+    async def _begin_groups(self) -> None:
+        """Begin a lone run at once, and those that are woken meanwhile together.
+
+        Runs that begin together share their round trips and disk syncs, which cost more than all
+        the other work of a short run.
+        """
+        while self._gathered:
+            runs, self._gathered = self._gathered, []
+            self._group = set(runs)
+            for run in runs:
+                self._nursery.start_soon(self._attend, run, self._wakeups[run])
+            with trio.move_on_after(GATHER_S):
+                with trio.CancelScope() as self._group_ends:
+                    await trio.sleep_forever()
+                count = 1
+                while count < len(self._gathered) < CROWDED:
+                    count = len(self._gathered)
+                    await trio.sleep(GAP_S)
+        self._is_gathering = False
 
     async def _attend(self, run: str, wakeups: list[Delivered]) -> None:
         """Activate a run until all its wake-ups are done."""
@@ -166,6 +202,9 @@ class Runs:
             # After a reconnect, the broker delivers them again.
             wakeups[:] = [wakeup for wakeup in wakeups if not wakeup.message.is_stale]
         del self._wakeups[run]
+        self._group.discard(run)
+        if not self._group:
+            self._group_ends.cancel()
 
     async def _activate(self, run: str, wakeups: list[Delivered]) -> None:
         first = list(wakeups)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
+from contextvars import copy_context
+from functools import partial
 from heapq import heappop, heappush
 from traceback import format_exc
 from typing import Any, Final
@@ -23,7 +25,6 @@ from leveret.client.tracing import continued, traceparent
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import message, states
-from leveret.tasks.endpoint.native import declare
 from leveret.tasks.endpoint.replies import Meta
 from leveret.tasks.running import told
 from leveret.tasks.signature import Signature
@@ -43,7 +44,7 @@ _PERMANENT: Final = (AccessRefused, MessageTooLarge, PreconditionFailed)
 
 
 class Steps:
-    """Carries out steps, and notifies the reader whenever it has finished something."""
+    """Carries out steps, and notifies the reader when none is running or another can begin."""
 
     def __init__(self, replay: Replay, reader: Reader, writer: Writer, in_thread: InThread) -> None:
         self._history = replay.history
@@ -130,7 +131,8 @@ class Steps:
             self.reader.error = error
         finally:
             self.running -= 1
-            self.reader.notify()
+            if not self.running or self._scheduler.changed or self.reader.must_leave:
+                self.reader.notify()
 
     # Steps in this worker
 
@@ -149,8 +151,9 @@ class Steps:
     async def _call(self, function: Callable[[], Any]) -> object:
         self.calling += 1
         try:
-            is_async = inspect.iscoroutinefunction(function)
-            value = function() if is_async else await self._in_thread(function)
+            if inspect.iscoroutinefunction(function):
+                return await function()
+            value = await self._in_thread(partial(copy_context().run, function))
             # A lambda or a callable object may return a coroutine, too.
             return await value if inspect.iscoroutine(value) else value
         finally:
@@ -219,7 +222,6 @@ class Steps:
                 child = records.history(step.name, key)
                 start = Record(records.START, key, reply_to=run, traceparent=traceparent())
                 messages.with_value(start, [call.args, call.keywords], self._conf.task_serializer)
-                (await declare(self.reader.channel, messages.declared(child))).forget()
                 outgoing = messages.to_run(start, child)
             await self._writer.send(outgoing)
         except Exception as error:

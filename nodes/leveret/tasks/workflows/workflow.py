@@ -127,7 +127,6 @@ class Workflow(Definition, Generic[P, T]):
         batch = run._batch(
             messages.with_value(start, [args, kwargs], self.app.conf.task_serializer)
         )
-        batch.queues.append(messages.declared(run._queue))
         run._result = self.app.AsyncResult(start.id)
         return run, batch
 

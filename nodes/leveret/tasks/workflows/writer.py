@@ -53,8 +53,10 @@ class Writer:
     async def write(self, record: Record) -> None:
         """Append a record to the history."""
         record.epoch = self.epoch
-        _, run, properties, body, _ = messages.to_history(record, self.run)
-        await self._link.channel.publish(body, run, properties=properties, mandatory=True)
+        properties = record.properties(messages.now_ms())
+        await self._link.channel.publish(
+            record.body, self.run, properties=properties, mandatory=True
+        )
 
     async def wake_at(self, wakeup: Record, due_ms: int) -> None:
         """Wake the run at this time."""

@@ -1,0 +1,68 @@
+"""What the start and the end of a run cost, in round trips and messages."""
+
+from collections import Counter
+
+import pytest
+import trio
+
+from leveret.client import Channel
+from leveret.tasks.workflows import runs
+from leveret.tasks.workflows.activation import Activation
+
+
+@pytest.fixture
+def short(app):
+    async def step():
+        pass
+
+    @app.workflow
+    async def short(flow):
+        await flow.call(step)
+        return trio.current_time()
+
+    return short
+
+
+async def test_a_new_run_writes_only_its_steps_and_its_end(app, short, leveret_worker, monkeypatch):
+    written, publish = [], Channel.publish
+
+    async def note(channel, body, key="", *, properties, **options):
+        written.append(properties.type)
+        await publish(channel, body, key, properties=properties, **options)
+
+    async with leveret_worker(app):
+        monkeypatch.setattr(Channel, "publish", note)
+        await (await short.send())
+
+    assert ["done", "ended"] == [kind for kind in written if kind]
+
+
+async def test_runs_that_follow_each_other_wait_for_nothing(
+    app, short, leveret_worker, autojump_clock
+):
+    async with leveret_worker(app):
+        times = [await (await short.send()) for _ in range(5)]
+
+    assert times[-1] - times[0] < runs.GAP_S
+
+
+async def test_runs_that_are_woken_in_quick_succession_begin_together(
+    app, short, leveret_worker, monkeypatch, autojump_clock
+):
+    began, run = Counter(), Activation.run
+
+    async def slowly(activation):
+        began[trio.current_time()] += 1
+        await trio.sleep(0.005)
+        return await run(activation)
+
+    monkeypatch.setattr(Activation, "run", slowly)
+    async with leveret_worker(app):
+        started = []
+        for _ in range(100):
+            started.append((trio.current_time(), await short.send()))
+            await trio.sleep(0.002)
+        waits = [await one - sent for sent, one in started]
+
+    assert len(began) <= 6
+    assert max(waits) <= runs.GATHER_S + 0.006
