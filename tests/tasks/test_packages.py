@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from contextvars import ContextVar
 from itertools import count
 from queue import SimpleQueue
+from unittest.mock import patch
 
 import pytest
 
@@ -269,3 +270,13 @@ def test_the_next_tasks_are_sent_with_the_context_variables_of_the_task_before(f
         result = (whose.s() | group(whose.s(), whose.s()) | instead.s())()
 
         assert "hare" == result.get(timeout=PATIENT_S)
+
+
+def test_arguments_may_have_celerys_names_and_positions(app):
+    add = app.task(name="add")(lambda left, right: left + right)
+    app.config_from_object(obj={"task_always_eager": True})
+    with patch.object(app.control, "broadcast") as broadcast:
+        app.control.rate_limit("add", "1/s", ["w@field"])
+
+    assert [[3], [7]] == add.chunks(it=[(1, 2), (3, 4)], n=1)().get()
+    assert ["w@field"] == broadcast.call_args.kwargs["destination"]

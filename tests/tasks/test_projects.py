@@ -169,21 +169,33 @@ def test_a_django_project_with_its_results_and_schedules_in_the_database(
 
 @pytest.fixture
 def project(tmp_path, leveret_blocking_broker, monkeypatch):
-    """Writes a project's files, and runs its worker with beat for the length of a `with`."""
+    """Writes a project's files, and runs its worker with beat for the length of a `with`.
+
+    Afterwards, the list that the `with` yields contains the worker's log.
+    """
     monkeypatch.setenv("CELERY_BROKER_URL", leveret_blocking_broker.url)
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
 
     @contextmanager
     def started(app, files):
         write(tmp_path, files)
-        command = [Path(sys.executable).with_name("leveret"), "-A", app, "worker", "-B"]
+        lines = []
+        command = [
+            Path(sys.executable).with_name("leveret"),
+            "-A",
+            app,
+            "worker",
+            "-B",
+            "-n",
+            "w@mill",
+        ]
         with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as worker:
             try:
                 assert any(" ready." in line for line in worker.stderr)
-                yield
+                yield lines
             finally:
                 worker.terminate()
-                worker.communicate()
+                lines += worker.stderr
 
     return started
 
@@ -203,12 +215,16 @@ def test_a_plain_project_with_a_configuration_module_routes_and_a_schedule(tmp_p
         "mill/config.py": """
             from kombu import Exchange, Queue
             GRAIN = "rye"
+            worker_direct = True
+            worker_pool = "solo"
+            worker_task_log_format = "<%(task_name)s> %(message)s"
             result_backend = "redis://results.invalid/0"
             task_queues = [Queue("celery"), Queue("heavy", Exchange("heavy"), routing_key="heavy")]
             task_routes = {"mill.tasks.grind": {"queue": "heavy"}}
             beat_schedule = {"often": {"task": "mill.tasks.sweep", "schedule": 0.2}}
         """,
         "mill/tasks.py": """
+            from celery.utils.log import get_task_logger
             from .celery import app
 
             @app.task(bind=True, autoretry_for=(OSError,), default_retry_delay=0)
@@ -223,22 +239,28 @@ def test_a_plain_project_with_a_configuration_module_routes_and_a_schedule(tmp_p
 
             @app.task
             def weigh(parts):
+                get_task_logger(__name__).info("weighed")
                 return sum(sacks for sacks, _ in parts)
         """,
     }
-    with project("mill", files):
+    with project("mill", files) as log:
         told = run(
             tmp_path,
             """
             from mill.tasks import app, grind, weigh
             from celery import chord
+            from celery.utils import worker_direct
             import json
-            total = chord(grind.s(sacks) for sacks in range(4))(weigh.s())
-            print(json.dumps([total.get(timeout=60), app.AsyncResult("swept").get(timeout=60)]))
+            weigh.apply_async([[]], queue=worker_direct("w@mill")).get(timeout=60)
+            total = chord(grind.s(sacks) for sacks in range(4))(weigh.s()).get(timeout=60)
+            pool = app.control.inspect(["w@mill"], 60).stats()["w@mill"]["pool"]
+            swept = app.AsyncResult("swept").get(timeout=60)
+            print(json.dumps([total, swept, pool["max-concurrency"]]))
             """,
         )
 
-    assert [6, [0, "heavy"]] == told
+    assert [6, [0, "heavy"], 1] == told
+    assert "<mill.tasks.weigh> weighed\n" in log
 
 
 def test_a_project_in_the_shape_of_flask_with_a_factory_and_an_application_context(

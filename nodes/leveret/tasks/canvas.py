@@ -11,6 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from .exceptions import ImproperlyConfigured
+from .keywords import also_named
 from .signature import (
     Signature,
     listed,
@@ -230,10 +231,12 @@ class group(_Several):  # noqa: N801 - Celery's name
             raise TypeError("Cannot add link to group: do that on individual tasks")
         return super().apply_async(args, kwargs, route_name, **options)
 
+    @also_named(sig="callback")
     def link(self, callback: Signature) -> Signature:
         """Have a task called once, without a value, when the first member succeeds."""
         return self.tasks[0].link(callback.clone().set(immutable=True))
 
+    @also_named(sig="errback")
     def link_error(self, errback: Signature) -> tuple[Signature, ...]:
         """Have a task called for each member that fails."""
         return tuple(task.link_error(maybe_signature(errback, clone=True)) for task in self.tasks)

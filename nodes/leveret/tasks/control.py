@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from .configuration import Configuration
     from .signature import Caller
 
+    Names = str | Sequence[str] | None
+
 REQUESTS: Final = "celery.pidbox"
 REPLIES: Final = "reply.celery.pidbox"
 WITHIN_S: Final = 1.0
@@ -88,7 +90,7 @@ class Control:
 
     def inspect(
         self,
-        destination: str | Sequence[str] | None = None,
+        destination: Names = None,
         timeout: float = WITHIN_S,
         **options: Any,
     ) -> Inspect:
@@ -99,8 +101,8 @@ class Control:
         self,
         command: str,
         arguments: dict[str, Any] | None = None,
+        destination: Names = None,
         *,
-        destination: str | Sequence[str] | None = None,
         pattern: str | None = None,
         matcher: str | None = None,
         reply: bool = False,
@@ -159,9 +161,8 @@ class Control:
     def revoke(
         self,
         task_id: str | Iterable[str],
-        destination: str | Sequence[str] | None = None,
-        *,
-        terminate: bool = False,
+        destination: Names = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         signal: str = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]]:
@@ -178,9 +179,8 @@ class Control:
     def revoke_by_stamped_headers(
         self,
         headers: Mapping[str, Any] | Sequence[str],
-        destination: str | Sequence[str] | None = None,
-        *,
-        terminate: bool = False,
+        destination: Names = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         **options: Any,
     ) -> list[dict[str, Any]]:
         """Have tasks not run that have one of these stamps: `{"customer": ["hare", "fox"]}`.
@@ -200,9 +200,11 @@ class Control:
             for id_ in ids:
                 channel.publish(id_.encode(), REVOKED, properties=Properties(headers=headers))
 
-    def terminate(self, task_id: str | Iterable[str], **options: Any) -> list[dict[str, Any]]:
+    def terminate(
+        self, task_id: str | Iterable[str], destination: Names = None, **options: Any
+    ) -> list[dict[str, Any]]:
         """Have tasks not run, and end those that do."""
-        return self.revoke(task_id, terminate=True, **options)
+        return self.revoke(task_id, terminate=True, destination=destination, **options)
 
     def ping(
         self, destination: Any = None, timeout: float = WITHIN_S, **options: Any
@@ -214,18 +216,27 @@ class Control:
         return self.broadcast("ping", reply=True, **options)
 
     def rate_limit(
-        self, task_name: str, rate_limit: str | float | None, **options: Any
+        self,
+        task_name: str,
+        rate_limit: str | float | None,
+        destination: Names = None,
+        **options: Any,
     ) -> list[dict[str, Any]]:
         """Limit how many of a task a worker runs in a time: `10/m`."""
         said = {"task_name": task_name, "rate_limit": rate_limit}
-        return self.broadcast("rate_limit", said, **options)
+        return self.broadcast("rate_limit", said, destination=destination, **options)
 
     def time_limit(
-        self, task_name: str, soft: float | None = None, hard: float | None = None, **options: Any
+        self,
+        task_name: str,
+        soft: float | None = None,
+        hard: float | None = None,
+        destination: Names = None,
+        **options: Any,
     ) -> list[dict[str, Any]]:
         """Limit how long a task may run, in seconds."""
         said = {"task_name": task_name, "soft": soft, "hard": hard}
-        return self.broadcast("time_limit", said, **options)
+        return self.broadcast("time_limit", said, destination=destination, **options)
 
     def add_consumer(
         self,
@@ -244,37 +255,53 @@ class Control:
         }
         return self.broadcast("add_consumer", said, **options)
 
-    def cancel_consumer(self, queue: str, **options: Any) -> list[dict[str, Any]]:
+    def cancel_consumer(
+        self, queue: str, destination: Names = None, **options: Any
+    ) -> list[dict[str, Any]]:
         """Have workers consume a queue no longer."""
-        return self.broadcast("cancel_consumer", {"queue": queue}, **options)
+        return self.broadcast(
+            "cancel_consumer", {"queue": queue}, destination=destination, **options
+        )
 
-    def pool_grow(self, n: int = 1, **options: Any) -> list[dict[str, Any]]:
+    def pool_grow(
+        self, n: int = 1, destination: Names = None, **options: Any
+    ) -> list[dict[str, Any]]:
         """Have workers run more tasks at a time."""
-        return self.broadcast("pool_grow", {"n": n}, **options)
+        return self.broadcast("pool_grow", {"n": n}, destination=destination, **options)
 
-    def pool_shrink(self, n: int = 1, **options: Any) -> list[dict[str, Any]]:
+    def pool_shrink(
+        self, n: int = 1, destination: Names = None, **options: Any
+    ) -> list[dict[str, Any]]:
         """Have workers run fewer tasks at a time."""
-        return self.broadcast("pool_shrink", {"n": n}, **options)
+        return self.broadcast("pool_shrink", {"n": n}, destination=destination, **options)
 
-    def autoscale(self, max: int, min: int = 1, **options: Any) -> list[dict[str, Any]]:  # noqa: A002 - Celery's names
+    def autoscale(
+        self,
+        max: int,  # noqa: A002 - Celery's names
+        min: int = 1,  # noqa: A002
+        destination: Names = None,
+        **options: Any,
+    ) -> list[dict[str, Any]]:
         """Have workers run as many tasks at a time as are needed, within bounds."""
-        return self.broadcast("autoscale", {"max": max, "min": min}, **options)
+        return self.broadcast(
+            "autoscale", {"max": max, "min": min}, destination=destination, **options
+        )
 
-    def heartbeat(self, **options: Any) -> list[dict[str, Any]]:
+    def heartbeat(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
         """Have workers tell monitors that they live."""
-        return self.broadcast("heartbeat", **options)
+        return self.broadcast("heartbeat", destination=destination, **options)
 
-    def enable_events(self, **options: Any) -> list[dict[str, Any]]:
+    def enable_events(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
         """Have workers tell monitors of each task."""
-        return self.broadcast("enable_events", **options)
+        return self.broadcast("enable_events", destination=destination, **options)
 
-    def disable_events(self, **options: Any) -> list[dict[str, Any]]:
+    def disable_events(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
         """Have workers tell monitors nothing."""
-        return self.broadcast("disable_events", **options)
+        return self.broadcast("disable_events", destination=destination, **options)
 
-    def shutdown(self, **options: Any) -> list[dict[str, Any]]:
+    def shutdown(self, destination: Names = None, **options: Any) -> list[dict[str, Any]]:
         """Have workers stop, when their running tasks have ended."""
-        return self.broadcast("shutdown", **options)
+        return self.broadcast("shutdown", destination=destination, **options)
 
     def purge(self, connection: object = None) -> int:
         """Drop all tasks that wait in the app's queues; return how many there were."""
@@ -322,9 +349,10 @@ class Inspect:
         answers = self._control.broadcast(command, arguments, reply=True, **self._options)
         return flatten_reply(answers) or None
 
-    def ping(self) -> dict[str, Any] | None:
+    def ping(self, destination: Names = None) -> dict[str, Any] | None:
         """Which workers there are."""
-        return self.ask("ping")
+        only = {} if destination is None else {"destination": destination}
+        return Inspect(self._control, **{**self._options, **only}).ask("ping")
 
     def active(self, safe: object = None) -> dict[str, Any] | None:
         """The tasks that run."""
@@ -356,7 +384,7 @@ class Inspect:
         """What workers have done, and what they use."""
         return self.ask("stats")
 
-    def conf(self, *, with_defaults: bool = False) -> dict[str, Any] | None:
+    def conf(self, with_defaults: bool = False) -> dict[str, Any] | None:  # noqa: FBT001, FBT002
         """The configurations of workers."""
         return self.ask("conf", with_defaults=with_defaults)
 

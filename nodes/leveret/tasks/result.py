@@ -340,7 +340,7 @@ class AsyncResult(ResultBase, Generic[T]):
 class ResultSet(ResultBase, Generic[T]):
     """Several results; it behaves as a list of them."""
 
-    def __init__(self, results: Iterable[AnyResult], *, app: Endpoint | None = None) -> None:
+    def __init__(self, results: Iterable[AnyResult], app: Endpoint | None = None) -> None:
         self.results = list(results)
         self.app = _app_of(self, app)
 

@@ -126,10 +126,14 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_track_started": Setting(default=False, kind=truth),
     "timezone": Setting(),
     "worker_concurrency": Setting(None, _whole),
+    "worker_direct": Setting(default=False, kind=truth),
+    "worker_log_format": Setting(),
     "worker_max_memory_per_child": Setting(None, _whole),
     "worker_max_tasks_per_child": Setting(None, _whole),
+    "worker_pool": Setting(),
     "worker_prefetch_multiplier": Setting(1, _whole),
     "worker_send_task_events": Setting(default=False, kind=truth),
+    "worker_task_log_format": Setting(),
 }
 """What has an effect here, but for a few, and its default.
 
@@ -256,7 +260,6 @@ _OTHERS: Final = [
     "worker_consumer",
     "worker_deduplicate_successful_tasks",
     "worker_detect_quorum_queues",
-    "worker_direct",
     "worker_disable_prefetch",
     "worker_disable_rate_limits",
     "worker_enable_prefetch_count_reduction",
@@ -266,9 +269,7 @@ _OTHERS: Final = [
     "worker_hijack_root_logger",
     "worker_log_color",
     "worker_log_datefmt",
-    "worker_log_format",
     "worker_lost_wait",
-    "worker_pool",
     "worker_pool_putlocks",
     "worker_pool_start_method",
     "worker_pool_restarts",
@@ -278,7 +279,6 @@ _OTHERS: Final = [
     "worker_soft_shutdown_timeout",
     "worker_state_db",
     "worker_task_log_datefmt",
-    "worker_task_log_format",
     "worker_timer",
     "worker_timer_precision",
 ]

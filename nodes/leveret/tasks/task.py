@@ -17,6 +17,7 @@ from .context import Context, RequestStack
 from .current import current_app
 from .eager import as_received, run_here
 from .exceptions import ImproperlyConfigured
+from .keywords import also_named
 from .runnable import Runnable
 from .running import Replaced
 from .signature import Signature
@@ -235,14 +236,17 @@ class Task(Runnable[P, R, T]):
         """Return a call that can be made later and takes no further arguments."""
         return self.signature(args, kwargs, immutable=True)
 
+    @also_named(it="values")
     def map(self, values: Iterable[Any]) -> xmap:
         """Return one message that calls the task for each value, one after the other."""
         return xmap(self.s(), values)
 
+    @also_named(it="values")
     def starmap(self, values: Iterable[Sequence[Any]]) -> xstarmap:
         """Return one message that calls the task for each list of arguments."""
         return xstarmap(self.s(), values)
 
+    @also_named(it="values")
     def chunks(self, values: Iterable[Sequence[Any]], n: int) -> chunks:
         """Return as many messages as there are times `n` lists of arguments."""
         return chunks(self.s(), values, n)

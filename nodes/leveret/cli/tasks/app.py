@@ -20,6 +20,7 @@ from leveret.cli.exits import BadConfiguration, Failure, InternalFailure, NodeUn
 from leveret.client import ChannelClosed, ClientError, Misuse
 from leveret.node.logs import set_up_logging
 from leveret.tasks import App, install_as_celery, signals
+from leveret.tasks.app.log import ChosenFormatter
 from leveret.tasks.exceptions import CeleryError, OperationalError
 from leveret.tasks.finding import find_app
 from leveret.tasks.utils.log import task_logger
@@ -197,7 +198,7 @@ def worker_file(pattern: str | None, worker: str) -> Path | None:
     return path
 
 
-def log_to(level: str, file: Path | None) -> None:
+def log_to(level: str, file: Path | None, app: App | None = None) -> None:
     """Set up the log of a worker: a file, or standard error; unless the program does."""
     wanted = level.strip().lower()
     wanted = LEVELS.get(wanted, wanted)
@@ -212,6 +213,12 @@ def log_to(level: str, file: Path | None) -> None:
     }
     if not signals.setup_logging.send(**said):
         set_up_logging(wanted, stream=stream)
+        if app is not None:
+            handler = logging.getLogger().handlers[0]
+            with of_the_project():  # this reads its configuration
+                if app.conf.worker_log_format or app.conf.worker_task_log_format:
+                    ours = handler.formatter or logging.Formatter()
+                    handler.setFormatter(ChosenFormatter(app.conf, ours))
         logging.getLogger("asyncio").setLevel(logging.WARNING)
         signals.after_setup_logger.send(logger=logging.getLogger(), **said)
         signals.after_setup_task_logger.send(logger=task_logger, **said)

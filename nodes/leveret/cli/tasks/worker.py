@@ -132,8 +132,7 @@ def _app_and_options(app_name: str | None, broker: str | None) -> tuple[App, dic
     "-P",
     "--pool",
     type=click.Choice(sorted(POOLS)),
-    default="threads",
-    help="Run functions in threads or in processes.",
+    help="Run functions in threads or in processes [the setting worker_pool, or threads].",
 )
 @click.option("-I", "--include", metavar="M,N", help="Also import these modules.")
 @click.option(
@@ -194,7 +193,7 @@ def worker(
     exclude_queues: str | None,
     hostname: str | None,
     include: str | None,
-    pool: str,
+    pool: str | None,
     workdir: str | None,
     heartbeat_interval: float | None,
     *,
@@ -228,7 +227,7 @@ def worker(
     app, own_options = _app_and_options(app_name, broker)
     # Processes that it starts import the app anew.
     os.environ.update({URLS["broker_url"]: broker} if broker else {})
-    log_to(loglevel, log_path)
+    log_to(loglevel, log_path, app)
     if include:  # its processes import them, too
         os.environ[ALSO] = include
     _configure(app, settings)
@@ -240,6 +239,7 @@ def worker(
             click.echo(f"{app.control.purge()} messages deleted")
         options = {**click.get_current_context().params, **own_options}
         signals.celeryd_init.send(name, instance=None, conf=app.conf, options=options)
+        pool = pool or _pool_of(app)
         wanted = names_in(queues) or None
         if exclude_queues:
             wanted = [one for one in app.routes.queues if one not in names_in(exclude_queues)]
@@ -299,7 +299,7 @@ def beat_command(
     """
     pid_path, log_path = start_daemon("beat")
     app = app_of(app_name, broker)
-    log_to(loglevel, log_path)
+    log_to(loglevel, log_path, app)
     _configure(app, settings)
     with held_by(pid_path, os.getpid()), in_words():
         with of_the_project():
@@ -381,6 +381,12 @@ def _configure(app: App, options: Mapping[str, object]) -> None:
             app.conf[setting] = options[option]
 
 
+def _pool_of(app: App) -> str:
+    """Return the pool that the setting `worker_pool` names. A class counts as "custom"."""
+    written = str(app.conf.worker_pool or "threads").strip().lower()
+    return written if written in POOLS else "custom"
+
+
 def _bounds(written: str | None) -> tuple[int, int] | None:
     """Return what stands behind --autoscale: the most tasks at a time, and the fewest."""
     return None if written is None else bounds(*written.split(",", 1))
@@ -420,7 +426,7 @@ def _warn(app: App, *, pool: str) -> None:
         log.warning("the setting %s has no effect in Leveret", name)
     if pool == "custom":
         log.warning(
-            "CELERY_CUSTOM_WORKER_POOL has no effect in Leveret: this worker runs ordinary tasks "
+            "a custom pool has no effect in Leveret: this worker runs ordinary tasks "
             "in threads, and async tasks in its own event loop"
         )
     if POOLS[pool] == THREADS:

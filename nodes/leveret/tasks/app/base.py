@@ -40,6 +40,7 @@ from leveret.tasks.control import Control
 from leveret.tasks.current import current_app, current_task, is_current, set_current, set_default
 from leveret.tasks.events import Events
 from leveret.tasks.exceptions import ImproperlyConfigured, NotRegistered
+from leveret.tasks.keywords import also_named
 from leveret.tasks.kombu.connection import Connection
 from leveret.tasks.signals import Once
 from leveret.tasks.signature import Signature, listed, register_stamper
@@ -334,12 +335,12 @@ class App(Producer):
 
     # Configuration
 
+    @also_named(obj="source")
     def config_from_object(
         self,
         source: object,
-        *,
-        silent: bool = False,
-        force: bool = False,
+        silent: bool = False,  # noqa: FBT001, FBT002 - as in Celery
+        force: bool = False,  # noqa: FBT001, FBT002
         namespace: str | None = None,
     ) -> None:
         """Take settings from an object or a module, which may be named; read when one is needed.
@@ -355,11 +356,13 @@ class App(Producer):
                 if not silent:
                     raise
 
+    @also_named(fun="source")
     def add_defaults(self, source: object) -> None:
         """Take settings that nothing else sets from a mapping, or a function that returns one."""
         self.conf.add_defaults(source)
 
-    def config_from_envvar(self, name: str, *, silent: bool = False, force: bool = False) -> None:
+    @also_named(variable_name="name")
+    def config_from_envvar(self, name: str, silent: bool = False, force: bool = False) -> None:  # noqa: FBT001, FBT002
         """Take settings from the module that an environment variable names."""
         if silent and not os.environ.get(name):
             return
@@ -397,8 +400,7 @@ class App(Producer):
         self,
         packages: Iterable[str] | Callable[[], Iterable[str]] = (),
         related_name: str | None = "tasks",
-        *,
-        force: bool = False,
+        force: bool = False,  # noqa: FBT001, FBT002 - as in Celery
     ) -> None:
         """Have a worker import `package.tasks` of each package that has one.
 

@@ -69,3 +69,23 @@ class Logging:
         sys.stdout = proxy if stdout else sys.stdout
         sys.stderr = proxy if stderr else sys.stderr
         return proxy  # type: ignore[no-any-return]  # `sys` wants a whole file
+
+
+class ChosenFormatter(logging.Formatter):
+    """Formats lines by `worker_log_format`, and those of tasks by `worker_task_log_format`.
+
+    otherwise: formats the lines for which the app has no format.
+    """
+
+    def __init__(self, conf: Any, otherwise: logging.Formatter) -> None:
+        super().__init__()
+        self._general, self._of_tasks = (
+            TaskFormatter(form, use_color=False) if form else otherwise
+            for form in (conf.worker_log_format, conf.worker_task_log_format)
+        )
+
+    def format(self, record: logging.LogRecord) -> str:
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None and logger is not task_logger:
+            logger = logger.parent
+        return (self._general if logger is None else self._of_tasks).format(record)

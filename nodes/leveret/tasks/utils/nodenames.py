@@ -33,5 +33,5 @@ def default_nodename(hostname: str | None) -> str:
 
 
 def worker_direct(hostname: str | Queue) -> Queue:
-    """Return the queue of one worker, if that consumes it: `leveret worker -Q NAME.dq2`."""
+    """Return the queue of one worker, which it consumes if `worker_direct` is on."""
     return hostname if isinstance(hostname, Queue) else Queue(f"{hostname}.dq2", DIRECT, hostname)

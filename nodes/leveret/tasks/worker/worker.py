@@ -28,6 +28,7 @@ from leveret.tasks.endpoint.native import TrioLink, declare, is_over, patient
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.rates import per_second
 from leveret.tasks.routing import Queue
+from leveret.tasks.utils.nodenames import worker_direct
 from leveret.tasks.workflows.runs import THREADS_MAX, serve
 
 from . import control, lanes, permits
@@ -144,6 +145,8 @@ class Worker(Controlled):
         """
         signals.worker_init.send(self)
         routes = self.app.routes
+        if self.app.conf.worker_direct:
+            self.queues.append(worker_direct(self.hostname))
         self.queues += [
             one for one in map(routes.queue, routes.queues.added) if one not in self.queues
         ]

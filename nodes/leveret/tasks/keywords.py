@@ -1,0 +1,31 @@
+"""Celery's names for parameters that Leveret has published under other names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def also_named(**ours: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Let a function take keyword arguments by other names.
+
+    Example:
+        >>> @also_named(it="values")
+        ... def total(values):
+        ...     return sum(values)
+        >>> total(it=[1, 2]), total(values=[1, 2])
+        (3, 3)
+    """
+
+    def decorate(function: Callable[..., R]) -> Callable[..., R]:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> R:
+            return function(*args, **{ours.get(name, name): one for name, one in kwargs.items()})
+
+        return call
+
+    return decorate
