@@ -102,6 +102,7 @@ viewers         200 GET    /api/stream/publishers/{vhost}
 viewers         200 GET    /api/stream/publishers/{vhost}/{queue}
 tagged          200 GET    /api/stream/consumers
 viewers         200 GET    /api/stream/consumers/{vhost}
+viewers         200 GET    /api/stream/consumers/{vhost}/{queue}
 members         200 GET    /api/stream/{vhost}/{queue}/tracking
 tagged          200 GET    /api/channels
 viewers         200 GET    /api/vhosts/{vhost}/channels
