@@ -451,6 +451,24 @@ async def test_the_session_s_window_holds_messages_back(
     assert [b"3", b"4"] == [(await client.message())[1] for _ in range(2)]
 
 
+@pytest.mark.parametrize("size", [1, 600], ids=["one frame", "two frames"])
+async def test_a_drain_waits_for_the_session_s_window(
+    autojump_clock: MockClock, one: Cluster, size: int
+) -> None:
+    client = await join(one, max_frame_size=512)
+    await fill(one, *[bytes(size)] * 3)
+    await client.receive_from(QUEUE)
+    await client.say(Flow(0, 1, 0, 10, 0, 0, 10, drain=True))
+
+    for received in range(1, 4 if size == 1 else 7):
+        await client.expect(Transfer)
+        await trio.sleep(1)
+        await client.say(Flow(received, 1, 0, 10))
+
+    flow = await client.expect(Flow)
+    assert (0, 10, True) == (flow.link_credit, flow.delivery_count, flow.drain)
+
+
 async def test_a_large_message_comes_in_frames_of_the_client_s_size(
     autojump_clock: MockClock, one: Cluster
 ) -> None:

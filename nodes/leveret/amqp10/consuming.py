@@ -37,11 +37,12 @@ ASK_AGAIN_S: Final = 0.02
 class Asked:
     """To the actor: what a queue has that a link was not sent."""
 
-    def __init__(self, link: Outgoing, available: int, *, drains: bool) -> None:
-        """drains: the link's credit ends with that."""
+    def __init__(self, link: Outgoing, available: int, *, drains: bool, is_held: bool) -> None:
+        """drains: the link's credit ends with that. is_held: the session's window was full."""
         self.link = link
         self.available = available
         self.drains = drains
+        self.is_held = is_held
 
 
 class Consuming:
@@ -55,20 +56,29 @@ class Consuming:
     def take_credit(self, link: Outgoing, flow: Flow) -> None:
         """Take what the client says of a link."""
         link.take_credit(flow.delivery_count, flow.link_credit or 0)
+        link.is_drain_held = False
         if flow.drain or flow.echo:
-            sharing = self._host.channel.settling.sharing
-            assert sharing is not None, "as of `open`"
-            sharing.tell_changes()  # before the queue is asked what is left
-            self._host.beside(self._ask(link, drains=bool(flow.drain)))
+            self._start_asking(link, drains=bool(flow.drain))
+
+    def _start_asking(self, link: Outgoing, *, drains: bool) -> None:
+        sharing = self._host.channel.settling.sharing
+        assert sharing is not None, "as of `open`"
+        sharing.tell_changes()  # before the queue is asked what is left
+        self._host.beside(self._ask(link, drains=drains))
 
     def go_on(self, session: Session) -> None:
         """Write what has waited for credit, or for the session's window."""
         for link in session.links.values():
-            while isinstance(link, Outgoing) and link.kept and link.room:
+            if not isinstance(link, Outgoing):
+                continue
+            while link.kept and link.room:
                 tag, record, redelivered = link.kept.popleft()
                 session.deliver(self._host.out, link, tag, record, redelivered=redelivered)
                 if not link.kept:
                     self._report(link)
+            if link.is_drain_held and not session.is_held:
+                link.is_drain_held = False
+                self._start_asking(link, drains=True)
 
     def _report(self, link: Outgoing) -> None:
         """Have what sends to a link send more: nothing of that waits any more."""
@@ -106,10 +116,10 @@ class Consuming:
                     counts = await ask(channel, queue, Count(entry.consumer))
             available = counts.ready if counts else 0
             silences = silences + 1 if before == (link.delivery_count, link.skipped) else 0
-            if not drains or not available or not link.credit or silences >= ASKS_MAX:
+            if not drains or not available or not link.room or silences >= ASKS_MAX:
                 break
             await trio.sleep(ASK_AGAIN_S)
-        tell(self._host.ref, Asked(link, available, drains=drains))
+        tell(self._host.ref, Asked(link, available, drains=drains, is_held=link.session.is_held))
 
     def asked(self, message: Asked) -> None:
         """Tell the client what its link's queue has."""
@@ -117,6 +127,11 @@ class Consuming:
         if link.is_detached or link.session.is_ended:
             return
         if message.drains:
+            has_more = message.is_held and link.credit and (message.available or link.kept)
+            if has_more or link.session.has_frames_of(link):
+                link.is_drain_held = True
+                self.go_on(link.session)  # the window may have room by now
+                return
             link.delivery_count = (link.delivery_count + link.credit) & SERIAL
             link.credit = 0
         told = link.session.flow(link, drained=message.drains, available=message.available)

@@ -72,6 +72,10 @@ class Session:
         """Whether the client's window has no room."""
         return bool(self._waiting) or not self._remote_window
 
+    def has_frames_of(self, link: Outgoing) -> bool:
+        """Say whether frames of a link are waiting for the client's window."""
+        return any(one is link for one, _ in self._waiting)
+
     def begin(self) -> bytes:
         """Return the answer to `begin`."""
         window = 0 if self.is_blocked else WINDOW_MAX
@@ -291,6 +295,8 @@ class Outgoing(Link):
         self.is_settled = False
         """Its client settles nothing."""
         self.is_stream = False
+        self.is_drain_held = False
+        """Its client asked for a drain, which goes on when the session's window has room."""
         self.wants: Selector | None = None
         """Says which messages of a stream its client wants; None: all."""
         self.skipped = 0
