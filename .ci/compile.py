@@ -18,6 +18,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from packaging.tags import sys_tags
 
 MODULES = {
+    "nodes/leveret/amqp/fields.c": "leveret/amqp/_fields.abi3.so",
     "nodes/leveret/amqp/messages.c": "leveret/amqp/_messages.abi3.so",
     "nodes/leveret/stream/entries.c": "leveret/stream/_entries.abi3.so",
 }

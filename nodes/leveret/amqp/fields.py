@@ -14,6 +14,8 @@ are dropped; who must pass tables on untouched passes on the octets, as the brok
 RabbitMQ's errata to the specification hold: 's' is a signed 16-bit integer (not a string), 'u'
 an unsigned one, 'I' and 'i' are 32 bits, 'l' and 'L' both signed 64 bits, 'D' is unsigned.
 
+`fields.c` reads and writes the usual tables faster. It leaves all others to this module.
+
 Spec: AMQP 0-9-1, 4.2.5.5, as amended by RabbitMQ's errata, section 3.
 """
 
@@ -26,6 +28,14 @@ from decimal import Decimal
 from typing import Final, Self, TypeAlias
 
 from leveret.amqp.errors import syntax_error
+
+try:
+    from leveret.amqp import _fields
+except ImportError:
+    _fields = None  # type: ignore[assignment]
+
+compiled: Final = _fields
+"""The module that `fields.c` makes, or None if this installation doesn't have it."""
 
 DEPTH_MAX: Final = 16
 """Tables and arrays inside one another, in a method; deeper ones are refused, so nothing recurses
@@ -169,7 +179,8 @@ def decode_table(data: bytes, offset: int, depth_max: int = DEPTH_MAX) -> tuple[
         AmqpError: 502, it is malformed, reaches beyond `data`, or is nested too deep.
     """
     try:
-        return _read_table(data, offset, depth_max)
+        found = compiled and compiled.read_table(data, offset, depth_max, _read_value)
+        return found or _read_table(data, offset, depth_max)
     except (IndexError, struct.error):
         raise syntax_error("malformed field table: it ends too early") from None
 

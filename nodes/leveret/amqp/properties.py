@@ -14,13 +14,14 @@ import struct
 from functools import lru_cache
 from operator import attrgetter
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.errors import AmqpError, syntax_error
 from leveret.amqp.fields import (
     MESSAGE_DEPTH_MAX,
     Table,
+    compiled,
     decode_table,
     encode_shortstr,
     encode_table,
@@ -223,9 +224,12 @@ class Properties:
         Raises:
             TypeError, ValueError: a property does not fit its wire type.
         """
+        values = _values_of(self)
+        if compiled and (header := compiled.write_properties(values, body_size)):
+            return header
         present = 0
         parts = [b""]
-        for value, (name, kind) in zip(_values_of(self), PROPERTIES, strict=True):
+        for value, (name, kind) in zip(values, PROPERTIES, strict=True):
             if value is None:
                 continue
             present |= _FLAG[name]
@@ -267,32 +271,22 @@ class Properties:
     def _unfold(self) -> None:
         """Decode everything but the headers table, whose offset is kept in `_table`."""
         header = self._header
-        try:
-            (present,) = _FLAGS.unpack_from(header, 12)
-            at = HEADER_MIN
-            self._table = 0
-            for name, kind in PROPERTIES:
-                if not present & _FLAG[name]:
-                    if kind != "table":
-                        object.__setattr__(self, name, None)
-                elif kind == "shortstr":
-                    end = at + 1 + header[at]
-                    text = header[at + 1 : end].decode("utf-8", "surrogateescape")
-                    object.__setattr__(self, name, text)
-                    at = end
-                elif kind == "octet":
-                    object.__setattr__(self, name, header[at])
-                    at += 1
-                elif kind == "table":
-                    self._table = at
-                    at += 4 + _LENGTH.unpack_from(header, at)[0]
-                else:
-                    object.__setattr__(self, name, _LONGLONG.unpack_from(header, at)[0])
-                    at += 8
-        except (IndexError, struct.error):
-            raise malformed_header() from None
-        if at != len(header) or present & _UNKNOWN:
-            raise malformed_header()
+        (
+            self.content_type,
+            self.content_encoding,
+            self._table,
+            self.delivery_mode,
+            self.priority,
+            self.correlation_id,
+            self.reply_to,
+            self.expiration,
+            self.message_id,
+            self.timestamp,
+            self.type,
+            self.user_id,
+            self.app_id,
+            self.cluster_id,
+        ) = (compiled and compiled.read_properties(header)) or _read(header)
 
     def _unfold_headers(self) -> None:
         if not flags(self._header) & HEADERS:
@@ -311,6 +305,28 @@ class Properties:
     def __repr__(self) -> str:
         shown = ((name, getattr(self, name)) for name, _ in PROPERTIES)
         return f"Properties({', '.join(f'{n}={v!r}' for n, v in shown if v is not None)})"
+
+
+def _read(header: bytes) -> tuple[Any, ...]:
+    """Return the 14 properties in their order. In place of the headers, return their offset."""
+    if not is_well_formed(header):
+        raise malformed_header()
+    present, at = flags(header), HEADER_MIN
+    values: list[object] = []
+    for name, kind in PROPERTIES:
+        if not present & _FLAG[name]:
+            values.append(None)
+        elif kind == "shortstr":
+            end = at + 1 + header[at]
+            values.append(header[at + 1 : end].decode("utf-8", "surrogateescape"))
+            at = end
+        elif kind == "table":
+            values.append(at)
+            at += 4 + _LENGTH.unpack_from(header, at)[0]
+        else:
+            values.append(int.from_bytes(header[at : at + _STEP[kind]]))
+            at += _STEP[kind]
+    return tuple(values)
 
 
 def malformed_header() -> AmqpError:
