@@ -134,3 +134,23 @@ def test_a_leader_that_counts_otherwise_is_held_back_until_there_is_room() -> No
     turns.settled(one)
     assert [one] == list(turns.changes())
     assert (4, False) == (one.prefetch, turns.is_closed(one))
+
+
+@given(limit=st.integers(1, 8), own=st.integers(0, 8), steps=st.lists(st.integers(-4, 4)))
+def test_a_lone_consumer_gets_the_same_without_taking_turns(limit, own, steps) -> None:
+    seen = []
+    for is_quick in (False, True):
+        turns, one, held, states = Turns(limit), consumer(0), 0, []
+        turns.join(one, own, is_free=False)
+        for count in steps:
+            if count > 0:
+                is_taken = is_quick and turns.take_alone(one, count)
+                held += count if is_taken else len(turns.take({one: count}))
+            for _ in range(min(-count, held)):
+                turns.settled(one)
+                held -= 1
+            changes = [] if is_quick and turns.is_calm else list(turns.changes())
+            states.append((held, len(changes), one.prefetch, turns.is_closed(one), turns.room))
+        seen.append(states)
+
+    assert seen[0] == seen[1]

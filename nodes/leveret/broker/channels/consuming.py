@@ -166,8 +166,7 @@ class Consuming:
             self._deliver_of_stream(entry, consumer.stream, message)
         elif not entry.is_ready:
             entry.early.append(message)
-        elif self._settling.sharing is not None and not consumer.no_ack:
-            self._settling.sharing.offer(message)
+        elif (sharing := self._settling.sharing) and not consumer.no_ack and sharing.keeps(message):
             return True
         else:
             self._write(message, 0, len(message.sequences))

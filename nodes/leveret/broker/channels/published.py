@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from leveret.amqp import errors
 from leveret.amqp.editing import EditedHeader
+from leveret.amqp.fields import encode_shortstr
 from leveret.amqp.properties import (
     EXPIRATION,
     HEADERS,
@@ -25,6 +26,7 @@ LOOKED_AT: Final = EXPIRATION | HEADERS | REPLY_TO | USER_ID
 
 NO_COPIES: Final[tuple[str, ...]] = ()
 
+_REPLY_QUEUE: Final = encode_shortstr(REPLY_QUEUE)
 _COPIES: Final = b"CC"
 """What the octets of a header table contain if CC or BCC may be there."""
 
@@ -58,7 +60,7 @@ def checked(
     present = flags(header)
     copies = NO_COPIES
     expiration: str | None = None
-    if present & (EXPIRATION | REPLY_TO | USER_ID):
+    if present & (EXPIRATION | USER_ID) or (present & REPLY_TO and _REPLY_QUEUE in header):
         properties = Properties.decode(header)
         if properties.reply_to == REPLY_QUEUE:
             if replies is None:

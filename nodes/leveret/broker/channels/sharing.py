@@ -93,9 +93,12 @@ class Sharing:
                 entry.consumer.prefetch = entry.own_prefetch
                 self._tell(entry.consumer)
 
-    def offer(self, message: Deliver) -> None:
-        """Keep deliveries until those of the same batch are there."""
+    def keeps(self, message: Deliver) -> bool:
+        """Keep deliveries until the rest of their batch arrives, unless they need no turn."""
+        if not self._offered and self._turns.take_alone(message.consumer, len(message.sequences)):
+            return False
         self._offered.append(message)
+        return True
 
     def take(self) -> tuple[list[Part], list[Part]]:
         """Return what was offered: what is to be written, in turns, and what goes back."""
@@ -137,6 +140,8 @@ class Sharing:
 
     def tell_changes(self) -> None:
         """Tell the queues whose turn it is."""
+        if self._turns.is_calm:
+            return
         for consumer in self._turns.changes():
             self._tell(consumer)
         if self._turns.is_held_up and not self._is_passing_on:

@@ -95,6 +95,26 @@ class Turns:
             turn.is_waiting = turn.was_refused = True
         return order
 
+    def take_alone(self, consumer: LocalConsumer, count: int) -> bool:
+        """Take messages for the only consumer, if they leave it room; otherwise return False."""
+        turn = self._turns.get(consumer)
+        if turn is None or len(self._turns) > 1 or turn.is_free or turn.is_waiting:
+            return False
+        if self._used + count > self.limit or turn.held + count >= consumer.prefetch:
+            return False
+        turn.granted = max(turn.granted - count, 0)
+        turn.held += count
+        self._used += count
+        return True
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether nobody waits for a turn, so that there are no `changes`."""
+        for turn in self._turns.values():
+            if turn.is_waiting or turn.is_free or turn.was_refused:
+                return False
+        return True
+
     def settled(self, consumer: LocalConsumer) -> None:
         """Note that the client is done with a message."""
         self._used -= 1

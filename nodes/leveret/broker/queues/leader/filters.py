@@ -43,7 +43,7 @@ class FilterValues:
                 self._known.popitem(last=False)
         if not values:
             return wanted[1]
-        return any(value in wanted[0] for value in values)
+        return any(map(wanted[0].__contains__, values))
 
 
 def values_of(octets: memoryview) -> tuple[str, ...]:
