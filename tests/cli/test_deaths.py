@@ -131,6 +131,7 @@ def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
         "from leveret.tasks.worker import answers, lanes\n"
         "from leveret.tasks.worker.credit import Credit\n"
         "answers.STORED_WITHIN_S = lanes.STORED_WITHIN_S = 600.0\n"
+        "answers.is_recent = bool\n"
         "Credit.ahead = 100\n"
     )
     with worker("-I", "slow", "-l", "info", "-f", "w.log"):

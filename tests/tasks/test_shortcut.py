@@ -1,6 +1,7 @@
 """Whoever calls one task and waits has its result before it is stored; so does everybody later."""
 
 from concurrent.futures import Future
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -8,17 +9,22 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.client import Channel, Properties
-from leveret.tasks import App, group, states
+from leveret.tasks import App, clock, group, states
 from leveret.tasks.endpoint import shortcut
 from leveret.tasks.endpoint.batch import Outgoing
 from leveret.tasks.endpoint.postbox import REPLIES, STREAM
+from leveret.tasks.ids import new_id
 from leveret.tasks.worker import answers
 from leveret.testing.tasks import worker
+
+RECENT_S = 500
+"""Long enough for a busy machine."""
 
 
 @pytest.fixture
 def told(monkeypatch):
     """Where each result was sent, in their order."""
+    monkeypatch.setattr(answers, "is_recent", lambda id_: shortcut.is_recent(id_, RECENT_S))
     told = []
     publish, publish_all = Channel.publish, Channel.publish_all
 
@@ -143,6 +149,29 @@ async def test_others_see_a_result_as_soon_as_the_caller_has_it(app, add, levere
             found = await trio.to_thread.run_sync(lambda: list(other.link.read(result.id)))
 
         assert 1 == len(found)
+
+
+async def test_a_late_result_is_only_stored(app, told, leveret_worker, autojump_clock):
+    @app.task
+    async def slow():
+        await trio.sleep(2 * RECENT_S)
+
+    async with leveret_worker(app):
+        await (await slow.send())
+
+    assert ["stream"] == told
+
+
+def test_a_reader_waits_only_for_results_that_may_be_held_back(monkeypatch):
+    now = clock.now()
+    monkeypatch.setattr(clock, "now", lambda: now)
+    called = new_id()
+    assert shortcut.storing_s(called) > shortcut.STORED_WITHIN_S
+
+    monkeypatch.setattr(clock, "now", lambda: now + timedelta(seconds=10))
+
+    assert 0 == shortcut.storing_s(called)
+    assert shortcut.storing_s("order-7") > shortcut.STORED_WITHIN_S
 
 
 def test_a_result_is_as_good_as_the_confirm_of_its_task():

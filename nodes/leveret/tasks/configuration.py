@@ -171,11 +171,6 @@ class Configuration(MutableMapping[str, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             return object.__getattribute__(self, name)
-        has_sources = self._source is not _NOTHING or self._unread or self._defaults
-        if name in SETTINGS and not (has_sources or self._waiting):
-            # In one step: each task asks for some twenty settings.
-            found = self._set.get(name, SETTINGS[name].default)
-            return self[name] if isinstance(found, dict) else found
         try:
             return self[name]
         except KeyError:
@@ -314,3 +309,19 @@ def from_environment(name: str) -> str:
             f"as {name}=celeryconfig"
         )
     return found
+
+
+def _attribute(name: str, default: object) -> property:
+    """Return the attribute for a setting. A task reads twenty, and `__getattr__` is slow."""
+
+    def get(conf: Configuration) -> Any:
+        if conf._source is not _NOTHING or conf._unread or conf._defaults or conf._waiting:
+            return conf[name]
+        return conf._set.get(name, default)
+
+    return property(get)
+
+
+for _name, _setting in SETTINGS.items():
+    if not isinstance(_setting.default, dict):
+        setattr(Configuration, _name, _attribute(_name, _setting.default))

@@ -127,6 +127,7 @@ def _unfold(found: dict[str, Any]) -> object:
 
 
 _to_json: Final = json.JSONEncoder(default=plain, separators=(",", ":"), ensure_ascii=False).encode
+_from_json: Final = json.JSONDecoder().raw_decode
 
 
 def _json_encode(value: object) -> bytes:
@@ -137,6 +138,13 @@ def from_json(body: bytes) -> object:
     """Return what a body of JSON says."""
     if b'"__type__"' in body:
         return json.loads(body, object_hook=_unfold)
+    try:
+        text = body.decode()
+        value, end = _from_json(text)
+        if end == len(text):
+            return value
+    except ValueError:
+        pass  # `loads` also reads other encodings and outer spaces, and explains errors
     return json.loads(body)
 
 

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import secrets
 import threading
 from typing import Final
-from uuid import UUID
 
 from . import clock
 
 _COUNTER_BITS: Final = 26
+_VERSION_7: Final = re.compile(
+    "([0-9a-f]{8})-?([0-9a-f]{4})-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE
+)
 _lock = threading.Lock()
 _process: tuple[int, str] = (0, "")
 _counter = itertools.count()
@@ -43,9 +46,7 @@ def new_id() -> str:
     count = next(_counter) % (1 << _COUNTER_BITS)
     high, low = count >> 14, count & 0x3FFF
     now_ms = int(clock.now().timestamp() * 1000)
-    return str(
-        UUID(int=now_ms << 80 | 0x7 << 76 | high << 64 | 0b10 << 62 | low << 48 | int(mark, 16))
-    )
+    return f"{now_ms >> 16:08x}-{now_ms & 0xFFFF:04x}-7{high:03x}-{0x8000 | low:04x}-{mark}"
 
 
 def called_at(task_id: str) -> float | None:
@@ -57,8 +58,5 @@ def called_at(task_id: str) -> float | None:
         >>> called_at("order-7") is None
         True
     """
-    try:
-        found = UUID(task_id)
-    except ValueError:
-        return None
-    return (found.int >> 80) / 1000 if found.version == 7 else None
+    found = _VERSION_7.fullmatch(task_id)
+    return None if found is None else int(found[1] + found[2], 16) / 1000

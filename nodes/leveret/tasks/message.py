@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, ClassVar, Final, Self, TypeVar, cast
 
 from leveret.client import Properties
@@ -373,48 +374,30 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
         ContentDisallowed: its content type is not accepted.
         InvalidTaskError: it is no task.
     """
-    headers: dict[str, Any] = dict(properties.headers or {})
+    headers: dict[str, Any] = properties.headers or {}
     if "compression" in headers:
         body = content.decompress(body, str(headers["compression"]))
     told = content.decode(properties.content_type, body, accept)
     if "task" not in headers:
         return _protocol_1(properties, told)
-    if not isinstance(told, list | tuple) or len(told) not in {2, 3}:
+    if not isinstance(told, (list, tuple)) or len(told) not in {2, 3}:
         raise InvalidTaskError("the body of a task must be [args, kwargs, embed]")
     args, kwargs = told[0], told[1]
     embed = (told[2] if len(told) == 3 else None) or {}
-    if not isinstance(args, list | tuple) or not isinstance(kwargs, dict):
+    if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
         raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     if not isinstance(embed, dict):
         raise InvalidTaskError("the third part of a task's body must be a dictionary")
-    request = Request(
-        task=str(headers["task"]),
-        id=str(headers.get("id") or properties.correlation_id or ""),
-        args=list(args),
-        kwargs=kwargs,
-        shadow=headers.get("shadow"),
-        eta=_time(headers.get("eta"), "eta"),
-        expires=_time(headers.get("expires"), "expires"),
-        group=headers.get("group"),
-        group_index=headers.get("group_index"),
-        retries=int(headers.get("retries") or 0),
-        timelimit=_limits(headers.get("timelimit")),
-        root_id=headers.get("root_id"),
-        parent_id=headers.get("parent_id"),
-        argsrepr=headers.get("argsrepr") or "",
-        kwargsrepr=headers.get("kwargsrepr") or "",
-        origin=headers.get("origin"),
-        ignore_result=headers.get("ignore_result"),
-        replaced_task_nesting=int(headers.get("replaced_task_nesting") or 0),
-        stamped_headers=headers.get("stamped_headers"),
-        stamps=headers.get("stamps") or {},
-        callbacks=embed.get("callbacks"),
-        errbacks=embed.get("errbacks"),
-        chain=embed.get("chain"),
-        chord=embed.get("chord"),
-        headers={name: value for name, value in headers.items() if name not in _HEADERS},
-        answer_to=headers.get(ANSWER_TO),
-    )
+    id_ = str(headers.get("id") or properties.correlation_id or "")
+    request = Request(str(headers["task"]), id_, list(args), kwargs)
+    request.ignore_result = None
+    for name, value in headers.items():
+        if name not in _HEADERS:
+            request.headers[name] = value
+        elif value is not None and (read := _READ.get(name)) is not None:
+            setattr(request, read[0], value if read[1] is None else read[1](value))
+    request.callbacks, request.errbacks = embed.get("callbacks"), embed.get("errbacks")
+    request.chain, request.chord = embed.get("chain"), embed.get("chord")
     return _addressed(request, properties)
 
 
@@ -456,6 +439,7 @@ def _addressed(request: Request, properties: Properties) -> Request:
     return request
 
 
+_SHORT: Final = frozenset({int, float, bool, type(None)})
 _outline = reprlib.Repr()
 _outline.maxlevel = 4
 _outline.maxtuple = _outline.maxlist = _outline.maxdict = _outline.maxset = 64
@@ -467,8 +451,22 @@ def shortened(value: object, most: int = REPR_MAX) -> str:
 
     What is long is not written out first: an argument may have megabytes.
     """
-    text = _outline.repr(value)
+    text = repr(value) if _is_flat(value) else _outline.repr(value)
     return text if len(text) <= most else text[: most - 3] + "..."
+
+
+def _is_flat(value: Any) -> bool:
+    """Whether a value is a short tuple or dictionary of short, plain values."""
+    kind = type(value)
+    if (kind is not tuple and kind is not dict) or len(value) > _outline.maxtuple:
+        return False
+    for one in value if kind is tuple else (*value, *value.values()):
+        if type(one) is str:
+            if len(one) > 200:
+                return False
+        elif type(one) not in _SHORT or (type(one) is int and one.bit_length() > 128):
+            return False
+    return True
 
 
 def in_utc(moment: datetime) -> datetime:
@@ -527,3 +525,20 @@ def _limits(told: object) -> tuple[float | None, float | None]:
 def _ms(span: timedelta) -> int:
     # Up: a task must not run before its time.
     return -(-span // timedelta(milliseconds=1))
+
+
+_READ: Final[dict[str, tuple[str, Callable[[Any], Any] | None]]] = {
+    **{
+        name: (name, None)
+        for name in ("shadow", "group", "group_index", "root_id", "parent_id", "origin")
+    },
+    **{
+        name: (name, None)
+        for name in ("argsrepr", "kwargsrepr", "ignore_result", "stamped_headers", "stamps")
+    },
+    **{name: (name, lambda told: int(told or 0)) for name in ("retries", "replaced_task_nesting")},
+    **{name: (name, partial(_time, name=name)) for name in ("eta", "expires")},
+    "timelimit": ("timelimit", _limits),
+    ANSWER_TO: ("answer_to", None),
+}
+"""For each header: the attribute of the request, and the function that converts the value."""

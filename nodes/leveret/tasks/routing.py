@@ -343,8 +343,9 @@ class Routes:
         task: object = None,
     ) -> dict[str, Any]:
         """Return the options of a call: the given ones, then the first route that fits."""
-        if any(given.get(key) is not None for key in _PLACE):
-            return dict(given)
+        given = dict(given)  # a router may change them
+        if not self._routers or any(given.get(key) is not None for key in _PLACE):
+            return given
         for router in self._routers:
             found = router(name, args, kwargs, given, task=task)
             if found:
@@ -356,7 +357,7 @@ class Routes:
                 route = {"queue": found} if isinstance(found, str) else dict(found)
                 route.update({key: value for key, value in given.items() if value is not None})
                 return route
-        return dict(given)
+        return given
 
     def route(self, options: Mapping[str, Any]) -> Route:
         """Return where the options of a call send its message."""

@@ -121,6 +121,8 @@ class Runnable(Generic[P, R, T]):
     __wrapped__: Callable[..., Any]
 
     _parameters: inspect.Signature | None = None
+    _shape: tuple[object, ...] = ()
+    """How many arguments, and which keywords, the last valid call had."""
 
     run: Any
     """What the task is for; a class of its own has it as a method."""
@@ -196,8 +198,12 @@ class Runnable(Generic[P, R, T]):
             return
         if self._parameters is None:
             self._parameters = inspect.signature(self.run)
+        shape = len(args), *kwargs
+        if shape == self._shape:
+            return
         try:
             self._parameters.bind(*args, **kwargs)
+            self._shape = shape
         except TypeError as error:
             raise TypeError(f"{self.name}(): {error}") from None
 

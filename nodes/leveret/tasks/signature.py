@@ -165,7 +165,7 @@ class Signature(dict[str, Any]):
     ) -> None:
         del type, subtask_type  # the task's name, and this class, say as much
         size = None
-        if isinstance(task, Mapping):
+        if not isinstance(task, str) and isinstance(task, Mapping):
             size = task.get("chord_size")
             args, kwargs, options = task.get("args"), task.get("kwargs"), task.get("options")
             immutable, task = bool(task.get("immutable")), task.get("task")

@@ -148,7 +148,7 @@ class Task(Runnable[P, R, T]):
         del producer  # Celery's: the app has its connection
         args, kwargs = tuple(args or ()), dict(kwargs or {})
         given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
-        options.update((name, value) for name, value in given.items() if value is not None)
+        options |= {name: value for name, value in given.items() if value is not None}
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
             args, kwargs = as_received(self.app, self, args, kwargs, options)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Final, TypeVar
 
 from leveret.client.attempts import Attempts
@@ -19,6 +18,28 @@ TICK_S: Final = 0.02
 """How long acknowledgements wait at most for company."""
 
 T = TypeVar("T")
+
+
+class _Together:
+    """The block of `Traffic.together`. Every publish has one, and a generator would cost more."""
+
+    __slots__ = ("_traffic", "_was_gathering")
+
+    def __init__(self, traffic: Traffic) -> None:
+        self._traffic = traffic
+
+    def __enter__(self) -> None:
+        traffic = self._traffic
+        traffic._lock.acquire()
+        self._was_gathering, traffic._is_gathering = traffic._is_gathering, True
+
+    def __exit__(self, *_: object) -> None:
+        traffic = self._traffic
+        try:
+            traffic._is_gathering = self._was_gathering
+            traffic._flush()
+        finally:
+            traffic._lock.release()
 
 
 class Traffic(ConnectionFace):
@@ -40,8 +61,7 @@ class Traffic(ConnectionFace):
         self._has_spoken = False
         self._pause = threading.Event()
 
-    @contextmanager
-    def together(self) -> Generator[None]:
+    def together(self) -> AbstractContextManager[None]:
         """Have what is published within the block leave in one piece at its end.
 
         For some hundred short messages that are there already: all else waits meanwhile. Within
@@ -55,13 +75,7 @@ class Traffic(ConnectionFace):
             ...     print([done.result(timeout=10) for done in sent])
             [None, None, None]
         """
-        with self._lock:
-            was_gathering, self._is_gathering = self._is_gathering, True
-            try:
-                yield
-            finally:
-                self._is_gathering = was_gathering
-                self._flush()
+        return _Together(self)
 
     def _is_locked_here(self) -> bool:
         """Whether this thread holds the lock, so that it must not wait for another one."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Final
 
 from leveret.amqp import Method, Properties, spec
@@ -291,7 +292,7 @@ class ChannelCore:
 
     def frames_of(self, exchange: str, routing_key: str, header: bytes, body: bytes) -> bytes:
         """The frames of a publish without a confirm, for a face that writes them itself."""
-        method = spec.BasicPublish(exchange=exchange, routing_key=routing_key).encode()
+        method = _publish_method(exchange, routing_key)
         return encode_content(self.number, method, header, body, self._wire.payload_max + 8)
 
     # Transactions
@@ -500,6 +501,11 @@ class ChannelCore:
             outcome.fail(again(error))
         if not self._wire.is_robust or self._blameless > _BLAMELESS_MAX:
             self.end(error)
+
+
+@lru_cache(maxsize=256)
+def _publish_method(exchange: str, routing_key: str) -> bytes:
+    return spec.BasicPublish(exchange=exchange, routing_key=routing_key).encode()
 
 
 _PUBLISH: Final = (spec.BasicPublish.CLASS_ID, spec.BasicPublish.METHOD_ID)

@@ -16,6 +16,7 @@ from leveret.amqp.definitions import PROPERTIES
 Body = bytes | bytearray | memoryview
 """The bodies that a program may give."""
 _HEAD: Final = 60 << 16
+_pack_head: Final = Struct(">IQ").pack
 _MEMO_MAX: Final = 256
 _values_of = attrgetter(*(name for name, _ in PROPERTIES))
 
@@ -44,16 +45,15 @@ def octets_of(body: Body) -> bytes:
 class Template:
     """The header of messages with the same properties."""
 
-    __slots__ = ("_pack", "_rest")
+    __slots__ = ("_rest",)
 
     def __init__(self, properties: Properties) -> None:
         """Raises TypeError or ValueError if a property does not fit its wire type."""
         self._rest = properties.encode(0)[12:]
-        self._pack = Struct(f">IQ{len(self._rest)}s").pack
 
     def encode(self, body_size: int) -> bytes:
         """The header payload for a body of `body_size` octets."""
-        return self._pack(_HEAD, body_size, self._rest)
+        return _pack_head(_HEAD, body_size) + self._rest
 
 
 PERSISTENT: Final = Template(Properties(delivery_mode=2))

@@ -106,15 +106,18 @@ def freezing(task: Signature, app: Caller, reply_to: str | None) -> Slices[AnyRe
         root_of(result).parent = parts
         return result
     yield
-    found = app.AsyncResult(task.options.setdefault("task_id", new_id()))
-    found.ignored = task.options.setdefault("ignore_result", _is_ignored(task, app))
+    return freeze_one(task, app)
+
+
+def freeze_one(task: Signature, app: Caller) -> AnyResult:
+    """Give the signature of a single task its id, and return its result."""
+    options, known = task.options, app.tasks.find(task.task)
+    if "task_id" not in options:
+        options["task_id"] = new_id()
+    found = app.AsyncResult(options["task_id"])
+    is_ignored = known is not None and known.ignores_result(app.conf)
+    found.ignored = options.setdefault("ignore_result", is_ignored)
     return found
-
-
-def _is_ignored(task: Signature, app: Caller) -> bool:
-    """Whether nobody is to be told what a task gives, unless the call says so."""
-    known = app.tasks.find(task.task)
-    return known is not None and known.ignores_result(app.conf)
 
 
 def _each(
@@ -201,31 +204,35 @@ def planning(
     else:
         yield
         task.take(args, kwargs)
-        call = given(task, options)
-        then = [*then, *listed(call.options.pop("chain", None))]
-        known = app.tasks.find(call.task)
-        if known is not None and known.calls_itself and not call.is_through:
-            token = gathering.set(batch)
-            try:
-                known.apply_async(call.args, call.kwargs, chain=then or None, **call.options)
-            finally:
-                gathering.reset(token)
-            return
-        if call.options.get("reply_to") and _is_tracked(call, app):
-            batch.messages.append(called(call, app.conf.result_serializer))
-        batch.messages.append(app.outgoing(call, chain=list(then)))
+        plan_one(batch, given(task, options), app, then)
+
+
+def plan_one(
+    batch: Batch, call: Signature, app: Caller, then: Sequence[Mapping[str, Any]] = ()
+) -> None:
+    """Add the message of a single task that has all its arguments and options."""
+    options, known = call.options, app.tasks.find(call.task)
+    then = [*then, *listed(options.pop("chain", None))]
+    if not call.is_through and known is not None and known.calls_itself:
+        token = gathering.set(batch)
+        try:
+            known.apply_async(call.args, call.kwargs, chain=then or None, **options)
+        finally:
+            gathering.reset(token)
+        return
+    is_tracked = options.get("track_called")
+    if is_tracked is None and known is not None:
+        is_tracked = known.track_called
+    if options.get("reply_to") and (
+        app.conf.task_track_called if is_tracked is None else is_tracked
+    ):
+        batch.messages.append(called(call, app.conf.result_serializer))
+    batch.messages.append(app.outgoing(call, chain=then))
 
 
 def _row(then: Sequence[Mapping[str, Any]]) -> Signature:
     """The steps of a chain, of which the next one is the last, as a signature."""
     return chain.of(signatures(reversed(then)))
-
-
-def _is_tracked(task: Signature, app: Caller) -> bool:
-    """Whether results are to tell that a task waits."""
-    known = app.tasks.find(task.task)
-    said = (task.options.get("track_called"), None if known is None else known.track_called)
-    return bool(next((one for one in said if one is not None), app.conf.task_track_called))
 
 
 def _plan_gathered(

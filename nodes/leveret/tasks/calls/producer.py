@@ -23,7 +23,7 @@ from leveret.tasks.signature import Caller, Signature, signature
 
 from . import coming, unique
 from .options import checked, without_slips
-from .planning import Slices, freeze, freezing, gathering, planning, whole
+from .planning import Slices, freeze, freeze_one, freezing, gathering, plan_one, planning, whole
 from .publishing import message_of, noted, tell_monitors
 from .unique import Key
 
@@ -126,6 +126,19 @@ class Producer(Caller):
             return result[0] if isinstance(result[0], GroupResult) else result, batch, key
         return result, batch, key
 
+    def _plain_batch(self, task: Signature) -> tuple[Any, Batch, Key | None]:
+        """Do as `_batch` for the commonest call: `delay`, outside of any task."""
+        batch = Batch()
+        if not task.options.get("ignore_result") and (reply_to := self.reply_to()) is not None:
+            task.options.setdefault("reply_to", reply_to)
+        result = freeze_one(task, self)
+        plan_one(batch, task, self)
+        return (
+            result,
+            batch,
+            unique.key_of(self, batch, task) if unique.is_wanted(self, task) else None,
+        )
+
     def _family(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
         """What a call has of the task that makes it."""
         family = {"root_id": parent.root_id, "parent_id": parent.id}
@@ -163,7 +176,10 @@ class Producer(Caller):
         **options: Any,
     ) -> Any:
         """Call a signature, and return its result when the broker has the messages."""
-        result, batch, key = whole(self._batch(task, args, kwargs, options))
+        if task.is_through and not (options or args or kwargs or running.get() or gathering.get()):
+            result, batch, key = self._plain_batch(task)
+        else:
+            result, batch, key = whole(self._batch(task, args, kwargs, options))
         if gathering.get() is not None:
             return result  # it leaves with the others
         if key is not None:

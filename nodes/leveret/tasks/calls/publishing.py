@@ -7,7 +7,9 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
 from functools import cache, partial
+from operator import attrgetter
 from typing import Any, Final
 
 from leveret.client import Properties
@@ -21,6 +23,25 @@ from leveret.tasks.utils.time import utcoffset
 
 from .options import OF_THE_TASK, PROPERTIES, checked, delivery_mode
 
+_USUAL: Final = frozenset(
+    {"task_id", "reply_to", "ignore_result", "priority", "queue", "serializer"}
+)
+_COPIED: Final = frozenset(
+    {
+        "shadow",
+        "group_index",
+        "retries",
+        "root_id",
+        "parent_id",
+        "argsrepr",
+        "kwargsrepr",
+        "replaced_task_nesting",
+        "stamped_headers",
+        "chord",
+    }
+)
+"""Options that are attributes of a request under the same name."""
+_options_of: Final = attrgetter(*OF_THE_TASK)
 _TOLD: Final = ("root_id", "parent_id", "retries", "eta", "expires")
 """Headers of a task's message that its event has, too."""
 _CHANGEABLE: Final = ("correlation_id", "reply_to", "priority", "delivery_mode", *PROPERTIES)
@@ -48,51 +69,26 @@ def built(
     """
     conf, known = app.conf, app.tasks.find(task.task)
     args, kwargs = task.args, task.kwargs
-    options = app.routes.options(task.task, args, kwargs, dict(task.options), task=known)
+    options = app.routes.options(task.task, args, kwargs, task.options, task=known)
     if known is not None:
-        for name in OF_THE_TASK:
-            if options.get(name) is None:
-                options[name] = getattr(known, name)
+        for name, value in zip(OF_THE_TASK, _options_of(known), strict=True):
+            if value is not None and options.get(name) is None:
+                options[name] = value
         if options.get("shadow") is None:
             options["shadow"] = known.shadow_name(args, kwargs, options)
     options = checked(options)
     kept = options.get("delivery_mode") or delivery_mode(conf.task_default_delivery_mode)
     now = clock.now()
-    hard, soft = options.get("time_limit"), options.get("soft_time_limit")
-    if hard is not None and soft is not None and soft > hard:
-        raise ValueError("soft_time_limit must be less than or equal to time_limit")
-    names = options.get("stamped_headers")
-    countdown = options.get("countdown")
-    due = ("eta", options.get("eta")) if countdown is None else ("countdown", countdown)
-    request = message.Request(
-        task=task.task,
-        id=options["task_id"],
-        args=args,
-        kwargs=kwargs,
-        shadow=options.get("shadow"),
-        eta=message.moment(*due, now),
-        expires=message.moment("expires", options.get("expires"), now),
-        group=options.get("group_id"),
-        group_index=options.get("group_index"),
-        retries=options.get("retries") or 0,
-        timelimit=(hard, soft),
-        root_id=options.get("root_id"),
-        parent_id=options.get("parent_id"),
-        argsrepr=options.get("argsrepr") or "",
-        kwargsrepr=options.get("kwargsrepr") or "",
-        origin=_origin(os.getpid()),
-        ignore_result=bool(options.get("ignore_result")),
-        replaced_task_nesting=options.get("replaced_task_nesting") or 0,
-        stamped_headers=names,
-        stamps={name: options.get(name) for name in names or ()},
-        callbacks=listed(options.get("link")) or None,
-        errbacks=listed(options.get("link_error")) or None,
-        chain=[dict(one) for one in chain] or None,
-        chord=options.get("chord"),
-        headers=dict(options.get("headers") or {}),
-        reply_to=options.get("reply_to"),
-        priority=options.get("priority", int(conf.task_default_priority or 0)),
-    )
+    request = Request(task.task, options["task_id"], args, kwargs)
+    request.origin = _origin(os.getpid())
+    request.ignore_result = bool(options.get("ignore_result"))
+    request.reply_to = options.get("reply_to")
+    request.priority = options.get("priority", int(conf.task_default_priority or 0))
+    request.chain = [dict(one) for one in chain] if chain else None
+    more: dict[str, Any] | None = None
+    if not _USUAL.issuperset(options):
+        _add_options(request, options, now)
+        more = {name: options[name] for name in PROPERTIES if name in options}
     route = app.routes.route(options)
     properties, body = message.encode(
         request,
@@ -100,9 +96,27 @@ def built(
         compression=options.get("compression") or conf.task_compression,
         delivery_mode=kept,
         now=now,
-        more={name: options[name] for name in PROPERTIES if name in options},
+        more=more,
     )
     return request, Outgoing(route.exchange, route.routing_key, properties, body, route.queue)
+
+
+def _add_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:
+    """Add the options that most calls don't have."""
+    hard, soft = request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
+    if hard is not None and soft is not None and soft > hard:
+        raise ValueError("soft_time_limit must be less than or equal to time_limit")
+    countdown = options.get("countdown")
+    due = ("eta", options.get("eta")) if countdown is None else ("countdown", countdown)
+    request.eta = message.moment(*due, now)
+    request.expires = message.moment("expires", options.get("expires"), now)
+    request.group = options.get("group_id")
+    request.callbacks = listed(options.get("link")) or None
+    request.errbacks = listed(options.get("link_error")) or None
+    request.headers = dict(options.get("headers") or {})
+    request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
+    for name in _COPIED & options.keys():
+        setattr(request, name, options[name])
 
 
 @cache

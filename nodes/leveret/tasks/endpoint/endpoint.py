@@ -67,6 +67,8 @@ class Endpoint:
         self._lock = threading.RLock()
         """Threads may make the first call together."""
         self._postbox: tuple[int, Postbox] | None = None
+        self._backend: tuple[object, bool] = None, False
+        """The last value of `result_backend`, and whether it asks for results."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.main or '__main__'}>"
@@ -99,7 +101,10 @@ class Endpoint:
     @property
     def has_results(self) -> bool:
         """Whether results come back."""
-        return check_backend(self.conf.result_backend)
+        written = self.conf.result_backend
+        if written is not self._backend[0]:
+            self._backend = written, check_backend(written)
+        return self._backend[1]
 
     def broker_urls(self, preferred: object = None) -> list[str]:
         """Return where the broker is: by a setting for reading or writing alone, or by any."""
@@ -184,23 +189,24 @@ class Endpoint:
         """
         if (
             self.has_results
-            and not self.replies.meta(task_id).is_ready
             and (task_id[-12:] != process_mark() or self.replies.may_have_missed(task_id))
+            and not self.replies.has_ended(task_id)
             and self.reply_to() == STREAM
         ):
             for reply in self.link.read(task_id, timeout):
                 self.take_reply(reply)
-                if self.replies.meta(task_id).is_ready:
+                if self.replies.has_ended(task_id):
                     break
         return self.replies.meta(task_id)
 
     def take_reply(self, reply: BaseMessage) -> None:
         """Note a state that a worker has told."""
-        if self.replies.meta(reply.properties.correlation_id or "").is_ready:
+        properties = reply.properties
+        if self.replies.has_ended(properties.correlation_id or ""):
             return  # most results that were told directly come once more, when they are stored
         accept = content.accepted(self.conf.result_accept_content or self.conf.accept_content)
         try:
-            meta = Meta.from_wire(content.decode(reply.properties.content_type, reply.body, accept))
+            meta = Meta.from_wire(content.decode(properties.content_type, reply.body, accept))
             self.replies.take(meta, reply.headers.get(TOLD_AT))
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)

@@ -33,7 +33,7 @@ from leveret.tasks.routing import Exchange, Queue
 from .awaiting import in_thread, in_time
 from .batch import Batch, Outgoing
 from .postbox import PREFETCH, REPLIES, STREAM, Marks, Postbox, Settling, greeting
-from .shortcut import STORED_WITHIN_S, Shortcut
+from .shortcut import Shortcut, storing_s
 from .steps import Steps, follow
 
 log = logging.getLogger("leveret.tasks.link")
@@ -188,15 +188,12 @@ class Link:
 
     def _is_ready(self, batch: Batch) -> bool:
         """Whether nothing has to be declared, or connected to, before a batch can leave."""
-        return (
-            self._channel is not None
-            and self._pid == os.getpid()
-            and not batch.queues
-            and all(
-                outgoing.queue is None or outgoing.queue.name in self._declared
-                for outgoing in batch.messages
-            )
-        )
+        if self._channel is None or self._pid != os.getpid() or batch.queues:
+            return False
+        for outgoing in batch.messages:
+            if outgoing.queue is not None and outgoing.queue.name not in self._declared:
+                return False
+        return True
 
     def _prepare(self, batch: Batch) -> None:
         channel = self._open()
@@ -397,9 +394,10 @@ class Link:
                             if not marks.is_whole or has_waited:
                                 break
                             if timeout_s is None:
-                                # The caller may have had a result before it was stored.
+                                if not (left_s := storing_s(task_id)):
+                                    break
                                 has_waited = True
-                                time.sleep(2 * STORED_WITHIN_S)
+                                time.sleep(left_s)
                                 channel.publish(b"", STREAM, properties=marks.last)
                         elif message.properties.correlation_id == task_id:
                             yield message

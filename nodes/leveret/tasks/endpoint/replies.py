@@ -173,19 +173,22 @@ class Replies:
             old = self._known.get(meta.task_id)
             if old is not None and (old.is_ready or meta.status == states.PENDING):
                 return
-            history = [] if old is None else old.history
-            if (meta.status, now) in history[:-1]:
+            if old is None:
+                meta.history = [(meta.status, now)]
+            elif (meta.status, now) in old.history[:-1]:
                 return  # each look at the task of another process reads its states from the start
-            meta.extended = meta.extended or (old.extended if old is not None else {})
-            is_known = history[-1:] == [(meta.status, now)]
-            meta.history = history if is_known else [*history, (meta.status, now)]
-            if meta.is_ready:
+            else:
+                meta.extended = meta.extended or old.extended
+                is_known = old.history[-1:] == [(meta.status, now)]
+                meta.history = old.history if is_known else [*old.history, (meta.status, now)]
+            is_ready = meta.is_ready
+            if is_ready:
                 meta.date_done = now
             self._known[meta.task_id] = meta
             self._known.move_to_end(meta.task_id)
             waiting = self._waiting.get(meta.task_id, [])
             listening = [self._listening[one] for one in waiting if one in self._listening]
-            if meta.is_ready:
+            if is_ready:
                 self._waiting.pop(meta.task_id, None)
                 for future in waiting:
                     self._listening.pop(future, None)
@@ -194,7 +197,7 @@ class Replies:
                 self._forget_oldest()
         for listener in listening:
             _tell(listener, meta)
-        for future in waiting if meta.is_ready else ():
+        for future in waiting if is_ready else ():
             if future.set_running_or_notify_cancel():
                 future.set_result(meta)
 
@@ -219,6 +222,11 @@ class Replies:
         """Whether a task's result came, and is not known here any more."""
         with self._lock:
             return task_id in self._dropped and task_id not in self._known
+
+    def has_ended(self, task_id: str) -> bool:
+        """Whether the final state of a task is known here."""
+        known = self._known.get(task_id)
+        return known is not None and known.is_ready
 
     def meta(self, task_id: str) -> Meta:
         """Return what is known now; PENDING if it is nothing."""

@@ -15,6 +15,8 @@ from concurrent.futures import Future
 from typing import Final
 
 from leveret.client.core.message import BaseMessage
+from leveret.tasks import clock
+from leveret.tasks.ids import called_at
 from leveret.tasks.message import ANSWER_TO
 
 from .batch import Batch, Outgoing
@@ -22,8 +24,22 @@ from .postbox import STREAM
 
 log = logging.getLogger("leveret.tasks.link")
 
-STORED_WITHIN_S: Final = 0.005
-"""How long a result that its caller has waits for others, to be stored with them."""
+STORED_WITHIN_S: Final = 0.02
+"""After a caller has got a result, the result waits this long to be stored together with others."""
+RECENT_S: Final = 1.0
+"""A result takes the short way only this long after the call. Later, the gain is too small."""
+
+
+def is_recent(task_id: str, within_s: float = RECENT_S) -> bool:
+    """Whether a task was called a moment ago, or its id doesn't say when it was called."""
+    at = called_at(task_id)
+    return at is None or clock.now().timestamp() - at < within_s
+
+
+def storing_s(task_id: str) -> float:
+    """Return how long a reader must wait for a result that its caller may already have."""
+    # The reader's clock may be ahead of the worker's.
+    return 1.5 * STORED_WITHIN_S if is_recent(task_id, 3 * RECENT_S) else 0.0
 
 
 class Shortcut:

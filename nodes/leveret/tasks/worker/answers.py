@@ -14,7 +14,7 @@ import trio
 from leveret.client import ClientError, Properties
 from leveret.tasks.endpoint.postbox import REPLIES
 from leveret.tasks.endpoint.replies import RAN_AS, RAN_FOR, RAN_ON, TOLD_AT, Meta, stated
-from leveret.tasks.endpoint.shortcut import STORED_WITHIN_S
+from leveret.tasks.endpoint.shortcut import STORED_WITHIN_S, is_recent
 from leveret.tasks.running import Ended, told
 
 if TYPE_CHECKING:
@@ -82,6 +82,7 @@ class Answers:
             or self._registry.reserved
             or len(result.body) > SIZE_MAX
             or not self._link.connection.is_connected
+            or not is_recent(request.id)
         ):
             return None
         return channel, to

@@ -440,22 +440,15 @@ class Endings:
             ran[RAN_ON] = request.hostname
         if ran_s is not None:
             ran[RAN_FOR] = ran_s
-        write = partial(
-            stated,
-            meta,
-            request.reply_to,
-            request.correlation_id,
-            self._app.conf.result_serializer,
-            ended=number_of(request) if ends else None,
-            ran=ran,
-        )
+        how = request.reply_to, request.correlation_id, self._app.conf.result_serializer
+        number = number_of(request) if ends else None
         try:
-            outgoing = write()
+            outgoing = stated(meta, *how, ended=number, ran=ran)
         except (TypeError, ValueError, RecursionError) as error:
             # The task has done its work, but its value has no form: that is what is told.
             meta.status, meta.result = states.FAILURE, told(error)
             meta.extended = {}
-            outgoing = write()
+            outgoing = stated(meta, *how, ended=number, ran=ran)
         batch.messages += routed(outgoing, request.id, meta.status)
 
 

@@ -37,8 +37,9 @@ class Lost:
     """What ran when a worker's process died.
 
     how: it died. suspects: the tasks that ran in it, each by its run and its name. acknowledged:
-    tasks, pickled, whose messages are gone. answers: results that callers have, pickled. is_told:
-    other workers know the suspects and find the results.
+    tasks, pickled, whose messages are gone. answers: results that callers have, each a pickled
+    routing key, content header and body. is_told: other workers know the suspects and can find
+    the results.
     """
 
     how: str = ""
@@ -131,7 +132,8 @@ class Record:
         start = self._slots.get(id(request)) or (self._free.pop() if self._free else 0)
         if start:
             self._slots[id(request)] = start
-            self._write(start, pickle.dumps(result), _ANSWERED)
+            stored = result.routing_key, result.properties.encode(0), result.body
+            self._write(start, pickle.dumps(stored), _ANSWERED)
 
     def ends(self, request: Request) -> None:
         """Note that a task is over; one that was not noted is nothing to worry about."""

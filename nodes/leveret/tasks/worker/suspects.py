@@ -23,7 +23,6 @@ from typing import Any, Final
 
 from leveret.client import Channel, ClientError, Properties, connect
 from leveret.tasks.control import REVOKED, STAMPS
-from leveret.tasks.endpoint.batch import Outgoing
 from leveret.tasks.endpoint.native import TrioLink
 from leveret.tasks.message import Request
 
@@ -70,8 +69,8 @@ async def tell_dead(urls: Sequence[str], lost: Lost) -> None:
 async def send_dead(channel: Channel, lost: Lost) -> None:
     """Do as `tell_dead`, by a channel."""
     for answer in lost.answers:
-        result: Outgoing = pickle.loads(answer)  # noqa: S301 - of our own memory
-        await channel.publish(result.body, result.routing_key, properties=result.properties)
+        to, header, body = pickle.loads(answer)  # noqa: S301 - of our own memory
+        await channel.publish(body, to, properties=Properties.decode(header))
     if lost.suspects:
         runs, names = zip(*lost.suspects, strict=True)
         await channel.publish(b"", REVOKED, properties=_message(runs, names, BESIDE_S))
