@@ -64,7 +64,7 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
 async def close_connections(call: Call, name: str | None = None) -> None:
-    """Close the connection NAME. If the path names a user, close all connections of this user.
+    """Close a connection. To close all connections of a user, use the path with `username`.
 
     To tell the clients why, set the header `x-reason`.
     """

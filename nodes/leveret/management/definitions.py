@@ -34,7 +34,7 @@ async def show_definitions(call: Call, vhost: str | None = None) -> Shown:
 
 @route("POST /api/definitions", "POST /api/definitions/{vhost}", "POST /api/all-configuration")
 async def take_definitions(call: Call, vhost: str | None = None) -> None:
-    """Import definitions. Existing objects are kept.
+    """Import definitions. The import deletes nothing.
 
     Send the file as the body, or in a form: `curl -F file=@definitions.json`.
     """
@@ -78,7 +78,7 @@ def _uploaded(kind: str, octets: bytes) -> bytes:
 async def list_parameters(
     call: Call, component: str = COMPONENT, vhost: str | None = None
 ) -> object:
-    """List runtime parameters, which define processors. COMPONENT is always `processor`."""
+    """List the definitions of processors. For COMPONENT, write `processor`."""
     rows = await _processors(call, vhost) if component == COMPONENT else []
     return Rows(rows, _parameter)
 

@@ -114,7 +114,7 @@ async def check_service(call: Call) -> object:
 
 @route(f"{CHECKS}/below-node-connection-limit", is_open=True)
 async def check_connections(call: Call) -> object:
-    """Check that the node accepts more connections. Needs no login."""
+    """Check that the node is below its connection limit. Needs no login."""
     told = await call.ask(health)
     if told.connections < told.connections_max:
         return OK
@@ -123,7 +123,7 @@ async def check_connections(call: Call) -> object:
 
 @route(f"{CHECKS}/node-is-quorum-critical")
 async def check_quorum(call: Call) -> object:
-    """Check that you can stop this node: every queue must keep a majority of its replicas."""
+    """Check that every queue would still have a majority of its replicas without this node."""
     critical = (await call.ask(health)).critical_groups
     if not critical:
         return OK

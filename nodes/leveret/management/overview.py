@@ -38,7 +38,11 @@ EXCHANGE_TYPES: Final = ("direct", "fanout", "headers", "topic")
 
 @route("GET /api/overview")
 async def show_overview(call: Call) -> Shown:
-    """Show the totals of the cluster, or of the virtual hosts that you may use."""
+    """Show the totals of the cluster.
+
+    This needs the tag `monitoring` or `administrator`. Other users get the totals of their own
+    virtual hosts.
+    """
     config = call.parts.config
     shown: Shown = {
         "management_version": config.amqp.server_version,

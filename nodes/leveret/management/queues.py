@@ -129,7 +129,7 @@ async def show_queue_past(call: Call, vhost: str, queue: str) -> Shown:
 
 @route("GET /api/dead-letters", "GET /api/dead-letters/{vhost}")
 async def show_graves(call: Call, vhost: str | None = None) -> list[Shown]:
-    """List the queues that contain dead letters, longest first.
+    """List the queues that contain dead letters. The queue with the most messages comes first.
 
     The field `dead_letters_of` names the queues that the messages came from.
     """

@@ -96,8 +96,8 @@ async def call_task(
 ) -> Shown:
     """Call a task.
 
-    JavaScript rounds large numbers. To avoid this, you can send `args` and `kwargs` as strings that
-    contain JSON.
+    You can also send `args` and `kwargs` as strings that contain JSON. This keeps a JavaScript
+    client from rounding large numbers.
     """
     keeps_results = call.parts.catalog.model.queue(vhost, STREAM) is not None
     request = Request(

@@ -21,7 +21,7 @@ LOOK_S: Final = 0.2
 @click.command("stop_app")
 @asks
 def stop_app(*, target: Target) -> None:
-    """Stop the broker on this node, but keep the process running for start_app.
+    """Stop the broker on this node, but keep its process running.
 
     As on SIGTERM, the node disconnects its clients, and other nodes take over its queues.
     Its transient queues are lost. The cluster continues to work as long as a majority of its

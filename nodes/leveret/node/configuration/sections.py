@@ -96,19 +96,20 @@ class NodeSection:
     )
     token: bytes = TOKEN(
         b"",
-        "Secret that all nodes of a cluster share; at least 32 hexadecimal digits.",
+        "Secret that all nodes of a cluster share. It must have at least 32 hexadecimal digits.",
         secret=True,
     )
     token_file: Path | None = FILE(
         None,
-        "File that contains the token. The file must be readable only by its owner. Ignored if"
-        " `token` is set.",
+        "File that contains the value for `token`. Only the file's owner may have permission to"
+        " read it. If `token` is set, the node ignores this file.",
     )
     definitions: Path | None = FILE(
         None,
         "JSON file with definitions in RabbitMQ's format: users, virtual hosts, permissions,"
-        " exchanges, queues and bindings. At each start, the node imports these definitions, and"
-        " keeps all objects that already exist. Only one node of a cluster needs the file.",
+        " exchanges, queues and bindings. The node imports this file at each start. The import"
+        " deletes nothing, but overwrites the users, permissions and policies that the file lists."
+        " Only one node of a cluster needs the file.",
     )
     anonymous_user: str = TEXT(
         "guest",
@@ -118,19 +119,18 @@ class NodeSection:
     )
     password_hash: str = TEXT(
         "scrypt",
-        "How new passwords are stored. `rabbitmq` uses salted SHA-256, so exported users can log"
-        " in to RabbitMQ. But `scrypt` protects passwords much better if somebody steals the data"
-        " folder or an export. The value must be the same on all nodes.",
+        "How new passwords are hashed. `scrypt` is much safer if somebody steals the data folder or"
+        " an export. Choose `rabbitmq` (salted SHA-256) if you want to move users to RabbitMQ with"
+        " their passwords. The value must be the same on all nodes.",
         choices=("scrypt", "rabbitmq"),
     )
     processes: int = PROCESSES(
         1,
-        "Number of processes that the node runs. They share its ports, and the cluster treats each"
-        " process as a separate member. `auto` starts one process per CPU, but never fewer than"
-        " last time. The limits `node.memory_watermark`, `limits.connections`,"
-        " `limits.unauthenticated` and `limits.in_flight_bytes_total` are divided among the"
-        " processes. If you reduce `processes`, the node refuses to start and tells you what to"
-        " do.",
+        "Number of processes that the node runs. The processes share the node's ports. Each process"
+        " is a separate member of the cluster. So if you lower the number, the node refuses to"
+        " start, and tells you what to do. `auto` starts one process per CPU, but never lowers the"
+        " number. These limits are divided among the processes: `node.memory_watermark`,"
+        " `limits.connections`, `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
         within=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
@@ -149,7 +149,7 @@ class NodeSection:
     )
     lost_after_s: float = SECONDS(
         5.0,
-        "How long this node waits for an unreachable node before treating it as lost.",
+        "How long another node may be unreachable before this node treats it as lost.",
         within=(0.1, 86400),
         at_limit="The lost node's transient queues are deleted, and their consumers are cancelled.",
     )
@@ -182,7 +182,7 @@ class AmqpSection:
     )
     tls_verify: str = TEXT(
         "none",
-        "Whether clients must present a certificate signed by an authority in `tls_ca`.",
+        "Whether clients need a certificate. An authority in `tls_ca` must have signed it.",
         choices=("none", "optional", "required"),
     )
     tls_login_from: str = TEXT(
@@ -199,21 +199,21 @@ class AmqpSection:
     )
     tls_login_san_index: int = INTEGER(
         0,
-        "Which name to use if a certificate has several names of the type `tls_login_san_type`. The"
-        " first name has index 0. If the certificate has too few names, the login is refused.",
+        "A certificate can have several alternative names of the same type. This number selects"
+        " one: 0 is the first. If the selected name doesn't exist, the login is refused.",
         within=(0, 1000),
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses that the node announces to clients for connections without TLS. Set this if the"
-        " node runs in a container or behind a load balancer. Also set it if the node listens on"
-        " `0.0.0.0`.",
+        "The node tells clients that they can reach it at these addresses, without TLS. Set them if"
+        " clients can't use the addresses in `listen`. Examples are `0.0.0.0`, or a node in a"
+        " container or behind a load balancer.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses that the node announces to clients for connections with TLS. The node's"
-        " certificate must contain the names of the announced hosts.",
+        "Like `advertise`, but for connections with TLS. The node's certificate must contain the"
+        " host names of these addresses.",
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     heartbeat_s: int = WHOLE_SECONDS(
@@ -256,15 +256,15 @@ class AmqpSection:
     )
     backlog: int = INTEGER(
         1024,
-        "How many new connections the operating system queues until the node accepts them.",
+        "Maximum number of new connections that can wait for the node to accept them.",
         within=(1, 65535),
         at_limit="Further connections wait or are refused, depending on the system.",
     )
     server_product: str = TEXT(
         "RabbitMQ",
-        "Value of `product` in the server properties. Some libraries check this value. For"
-        " example, Celery uses the value to choose the kind of prefetch. The property `broker`"
-        " always contains `Leveret`.",
+        "The product name that the node reports to clients in the server property `product`. Some"
+        " libraries depend on this name. For example, Celery sets its prefetch limit differently"
+        " for RabbitMQ. The property `broker` always contains `Leveret`.",
     )
     server_version: str = TEXT(
         "3.13.7",
@@ -319,13 +319,12 @@ class StreamSection:
     listen: tuple[Address, ...] = ADDRESSES(
         (),
         "Addresses for the stream protocol without TLS, usually port 5552. If the node has several"
-        " processes, their ports count up: 5552, 5553, and so on.",
+        " processes, each gets its own port: 5552, 5553, and so on.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
         "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set in"
-        " `[amqp]`. If the node has several processes, their ports count down: 5551, 5550, and so"
-        " on.",
+        " `[amqp]`. Further processes of the node get lower ports: 5550, 5549, and so on.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
@@ -364,11 +363,11 @@ class ProcessorsSection:
 
     web_hosts: tuple[Listed, ...] = HOSTS(
         (),
-        "Hosts that processors can send web requests to. Each entry is a host name, a pattern such"
-        " as `*.example.com`, an address or a network. If an entry has no port, ports 80 and 443"
-        " are allowed. If a name resolves to a private IP address, you must list that address. A"
-        " processor that needs an unlisted host pauses until you add the host. The value must be"
-        " the same on all nodes.",
+        "Hosts that processors can send web requests to. You can list host names, patterns such as"
+        " `*.example.com`, IP addresses and networks. Without a port, an entry allows ports 80 and"
+        " 443. If a host has a private IP address, you must list the address itself. If a processor"
+        " needs a host that isn't listed, it pauses until you add the host. The value must be the"
+        " same on all nodes.",
     )
 
 
@@ -420,8 +419,8 @@ class StorageSection:
 
     segment_bytes: int = SIZE(
         64 * MIB,
-        "The node appends its data to a series of files of this size. It frees disk space only by"
-        " deleting whole files.",
+        "Size of each data file. The node frees disk space by deleting a whole file, never a part"
+        " of one.",
         within=(64 * KIB, GIB),
         at_limit="The node starts the next file.",
     )
@@ -440,9 +439,9 @@ class StorageSection:
     )
     reserve_bytes: int = SIZE(
         64 * MIB,
-        "Disk space that the node sets aside in case the disk fills up. Before the node can delete"
-        " a message, it must store the acknowledgement, which takes space. The reserve also holds"
-        " messages that were sent just before the disk filled up. A value of 0 means no reserve.",
+        "Disk space that the node sets aside in case the disk fills up. The node then uses this"
+        " reserve to store acknowledgements, so that consumers can still empty the queues. It also"
+        " stores messages there that were already on their way. A value of 0 means no reserve.",
         within=(0, GIB),
         at_limit="The node stores nothing until the disk has space again.",
     )
@@ -474,9 +473,9 @@ class ConsensusSection:
     )
     copies: int = INTEGER(
         3,
-        "Number of replicas of each queue. Each replica is on a different node. If the cluster has"
-        " fewer nodes than `copies`, each node has a replica of every queue. With five or more"
-        " nodes, five nodes vote on changes to definitions, such as users and exchanges. The value"
+        "Number of replicas of each queue. Each replica is on a different node, so a small cluster"
+        " may have fewer replicas. Definitions, such as users and exchanges, are a special case. If"
+        " the cluster has five or more nodes, at least five vote on each change to them. The value"
         " must be the same on all nodes.",
         within=(1, 7),
     )
@@ -488,9 +487,9 @@ class ConsensusSection:
     )
     move_bytes_per_s: int = SIZE(
         32 * MIB,
-        "How fast a node may copy replicas to other nodes, in bytes per second. The limit keeps the"
-        " copying from slowing down clients. New data from clients is always replicated at full"
-        " speed. A restarted node also catches up at full speed. A value of 0 means no limit.",
+        "How many bytes per second a node may send to build new replicas on other nodes. This limit"
+        " leaves capacity for clients. It doesn't apply to newly published messages, or to a node"
+        " that catches up after a restart. A value of 0 means no limit.",
         within=(0, None),
         at_limit="The copying takes longer.",
     )
@@ -519,13 +518,13 @@ class ConsensusSection:
     )
     snapshot_entries: int = INTEGER(
         20_000,
-        "How many entries a Raft group may add to its log between two snapshots of its state.",
+        "A Raft group saves a snapshot of its state after this many new log entries.",
         within=(100, None),
         at_limit="The node saves a new snapshot and removes the older log entries.",
     )
     snapshot_bytes: int = SIZE(
         128 * MIB,
-        "How many bytes a Raft group may add to its log between two snapshots of its state.",
+        "A Raft group saves a snapshot of its state after its log has grown by this size.",
         within=(MIB, None),
         at_limit="The node saves a new snapshot and removes the older log entries.",
     )
@@ -558,9 +557,9 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "How many bytes of messages from one connection may be waiting to be stored. Uncommitted"
-        " transactions are counted separately. If they exceed this size, the node closes the"
-        " channel.",
+        "Limit for messages that a connection has sent but the cluster hasn't stored yet. The"
+        " connection's uncommitted transactions have a separate limit of the same size. If they"
+        " grow too large, the node closes the channel.",
         within=(64 * KIB, GIB),
         at_limit="The node stops reading from the connection until the cluster has stored some of"
         " these messages. Nothing is lost.",
@@ -575,9 +574,9 @@ class LimitsSection:
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
-        "Like `in_flight_bytes`, but for all connections of this node together. Messages that have"
-        " only partly arrived are counted separately. If they exceed this size, the node receives"
-        " one message at a time.",
+        "Like `in_flight_bytes`, but for all connections of this node together. Messages that are"
+        " still arriving have a separate limit of the same size. Above that limit, the node"
+        " receives only one message at a time.",
         within=(MIB, 64 * GIB),
         at_limit="The node stops reading from publishers until the total has fallen to three"
         " quarters of the limit. Consumers keep running.",
@@ -590,9 +589,9 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Memory for recording what happens to tasks, dead letters and traced messages. The node"
-        " also keeps a copy of another node's events here, in case that node fails. A value of 0"
-        " turns recording off.",
+        "Memory for the events that record what happens to tasks, dead letters and traced"
+        " messages. This memory also holds a back-up of one other node's events, in case that node"
+        " fails. A value of 0 turns recording off.",
         within=(0, 4 * GIB),
         at_limit="The oldest events are dropped.",
     )

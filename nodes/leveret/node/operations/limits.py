@@ -117,7 +117,7 @@ async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -
 async def clear_user_limits(
     parts: NodeParts, user: str, limit: Literal["max-connections", "max-channels", "all"]
 ) -> Outcome:
-    """Remove a limit of USER, or use `all` to remove both limits.
+    """Remove the limit on the connections or channels of USER (`all` removes both).
 
     Examples:
       leveret ctl clear_user_limits till max-channels

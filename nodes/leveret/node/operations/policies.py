@@ -187,7 +187,7 @@ async def set_policy(
 set_policy.also(
     "set_operator_policy",
     said='operator policy "{name}" was set',
-    text="""Set an operator policy, which puts upper limits on the values of other policies.
+    text="""Set an operator policy: upper limits that ordinary policies can't exceed.
 
     An operator policy applies in addition to the normal one, and the smaller number wins. It
     can set delivery-limit, expires, max-length, max-length-bytes, message-ttl, overflow and

@@ -88,7 +88,7 @@ async def read_here(parts: NodeParts, uid: int, first: int, *, is_whole: bool) -
 async def read_history(
     parts: NodeParts, vhost: str, workflow: str, run: str, first: int = 1
 ) -> list[Stored]:
-    """Return one page of a run's history as raw messages, from the sequence number `first` on.
+    """Return one page of a run's history as raw messages, starting at sequence number `first`.
 
     A run that has expired has no messages.
     """

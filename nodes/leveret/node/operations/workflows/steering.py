@@ -67,7 +67,7 @@ async def signal_run(
     name: str,
     payload: Json = None,
 ) -> Sent:
-    """Send the signal NAME to a run. PAYLOAD is JSON; the default is true.
+    """Send the signal NAME to a run. PAYLOAD is a JSON value, by default `true`.
 
     Examples:
       leveret ctl signal_run shop.order order-7 approved
