@@ -22,6 +22,8 @@ QUEUE = "upgraded"
 GAP_MAX_S = 3.0
 """Confirms go on within this while a node is replaced."""
 AGREED_WITHIN_S = 15.0
+REFUSAL = "can read only formats up to"
+"""An old program that can still read its own folder logs this, and keeps trying."""
 
 
 @pytest.fixture
@@ -120,8 +122,14 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     remembered = next(node for node in status(members[0]).nodes if node.node == 3)
     assert (False, NEWEST_FORMAT) == (remembered.is_up, remembered.newest_format)
     members[2].environment = old
-    with pytest.raises(nodes.NodeFailed):
-        members[2].start()
+    logged = len(members[2].log_text())
+    members[2].launch()
+    deadline = time.monotonic() + nodes.START_WITHIN_S
+    while not members[2].has_ended and REFUSAL not in members[2].log_text()[logged:]:
+        assert time.monotonic() < deadline, members[2].log_text()[logged:]
+        time.sleep(0.1)
+    assert not nodes.answers_amqp(members[2].ports[0])
+    members[2].kill()
     members[2].environment = None
     members[2].start()
     with pika.BlockingConnection(pika.URLParameters(members[2].urls[0])) as connection:
