@@ -459,8 +459,7 @@ class Execution:
 
         The broker keeps what is not due. One that cannot gives it at once, and it is held here.
         """
-        now = clock.now()
-        if request.eta is not None and request.eta > now:
+        if request.eta is not None and request.eta > (now := clock.now()):
             self._registry.scheduled[request.id] = request
             try:
                 await self._holding.wait((request.eta - now).total_seconds())
