@@ -113,9 +113,9 @@ class NodeSection:
     )
     anonymous_user: str = TEXT(
         "guest",
-        "MQTT and STOMP clients that send no credentials are logged in as this user. `guest` can"
-        " log in only from the node's own machine. For clients on other machines, choose another"
-        " user. If the value is empty, clients without credentials can't log in.",
+        "MQTT, STOMP, AMQP 1.0 and stream clients that send no credentials are logged in as this"
+        " user. `guest` can log in only from the node's own machine. For clients on other machines,"
+        " choose another user. If the value is empty, clients without credentials can't log in.",
     )
     password_hash: str = TEXT(
         "scrypt",
