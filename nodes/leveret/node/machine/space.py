@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 
 RECLAIM_S: Final = 5.0
 """How often space is looked for that the journal can give back."""
+IDLE_ROUNDS: Final = 24
+"""While nothing is written, only one of so many rounds looks: a look goes over all queues."""
 LOW_S: Final = 1.0
 """The same, while the disk is low."""
 SNAPSHOTS_S: Final = 5.0
@@ -43,13 +45,15 @@ async def give_space_back(
     Raises:
         CorruptJournal, SyncFailed: the disk lost something.
     """
-    next_snapshots_s = 0.0
+    next_snapshots_s, appended, idle_rounds = 0.0, -1, 0
     while True:
         await trio.sleep(LOW_S if is_low() else RECLAIM_S)
         if is_low() and trio.current_time() >= next_snapshots_s:
             next_snapshots_s = trio.current_time() + SNAPSHOTS_S
             await replicas.save_snapshots(for_room=True)
-        if journal.sealed:
+        idle_rounds = idle_rounds + 1 if journal.appended == appended and not is_low() else 0
+        appended = journal.appended
+        if journal.sealed and (idle_rounds < 3 or not idle_rounds % IDLE_ROUNDS):
             reclaimed = await reclaim(journal)
             if reclaimed.dropped:
                 log.info(

@@ -1,0 +1,26 @@
+"""How often a node looks for disk space to give back."""
+
+from types import SimpleNamespace
+
+import trio
+
+from leveret.node.machine import space
+from leveret.storage.reclaim import Reclaimed
+
+
+async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatch, autojump_clock):
+    journal, looks = SimpleNamespace(appended=7, sealed={1: 100}), []
+
+    async def reclaim(_):
+        looks.append(round(trio.current_time()))
+        return Reclaimed((), 0)
+
+    monkeypatch.setattr(space, "reclaim", reclaim)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: space.give_space_back(journal, None, is_low=bool))
+        await trio.sleep(201)
+        journal.appended += 1
+        await trio.sleep(5)
+        nursery.cancel_scope.cancel()
+
+    assert [5, 10, 15, 125, 205] == looks
