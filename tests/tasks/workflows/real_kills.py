@@ -88,7 +88,10 @@ def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
     (folder / "points").touch()
 
     async def order(app: App, number: int) -> None:
-        spread_s = orders / 4 if how == "nodes" else 0
+        spread_s = 3 if how == "nodes" else 0
+        # However slowly nodes restart, some orders begin at the death of each node.
+        while how == "nodes" and len(killed) < number * 4 // orders:  # noqa: ASYNC110 - simpler than events
+            await trio.sleep(0.1)
         with trio.fail_after(WITHIN_S):
             wrong.extend(await customer(app, number, lambda: random.random() * spread_s))
 
