@@ -7,6 +7,7 @@ python -m tests.tasks.workflows.real_kills deploy 1000  # new code while so many
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import runpy
@@ -23,6 +24,7 @@ import trio
 
 from leveret.tasks import App
 from leveret.tasks.worker import Worker
+from leveret.tasks.workflows import activation
 from tests.client.brokers import Nodes
 from tests.support import nodes
 from tests.tasks.workflows.orders import Payments, customer, dying_at_each_write, items_of, shop
@@ -56,10 +58,15 @@ def _work(folder: Path, url: str, how: str) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(Worker(app, concurrency=4, heartbeats=False).run)
             if how == "nodes":
-                await trio.sleep(random.uniform(0.5, 4))
+                # By its CPU time, or on a busy machine it would die before it has done anything.
+                until_s = time.process_time() + random.uniform(0.1, 0.6)
+                with trio.move_on_after(15):
+                    while time.process_time() < until_s:  # noqa: ASYNC110 - nothing reports it
+                        await trio.sleep(0.05)
                 is_new(f"worker {os.getpid()}")
                 await die()
 
+    activation.DEATHS_MAX = math.inf  # or runs are paused as the cause of these deaths
     parent = os.getppid()
     while parent == os.getppid():
         if not os.fork():
@@ -98,7 +105,11 @@ def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
     async def kill_nodes() -> None:
         while True:
             for member in cluster.members:
+                calls = payments.count()
                 await trio.sleep(1)
+                with trio.move_on_after(20):  # until the cluster is at work again
+                    while payments.count() == calls:  # noqa: ASYNC110 - nothing reports it
+                        await trio.sleep(0.1)
                 killed.append(member.pid)
                 await trio.to_thread.run_sync(member.restart)
 
