@@ -125,7 +125,7 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     logged = len(members[2].log_text())
     members[2].launch()
     deadline = time.monotonic() + nodes.START_WITHIN_S
-    while not members[2].has_ended and REFUSAL not in members[2].log_text()[logged:]:
+    while members[2].is_running and REFUSAL not in members[2].log_text()[logged:]:
         assert time.monotonic() < deadline, members[2].log_text()[logged:]
         time.sleep(0.1)
     assert not nodes.answers_amqp(members[2].ports[0])

@@ -152,11 +152,6 @@ class LeveretProcess:
                     raise NodeFailed(f"port {port} is silent\n{self._tail()}")
                 time.sleep(_POLL_S)
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether the process that was launched has ended by itself."""
-        return self._process is not None and self._process.poll() is not None
-
     def _tail(self) -> str:
         return self.log.read_text(errors="replace")[-4000:]
 
