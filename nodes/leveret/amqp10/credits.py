@@ -76,6 +76,11 @@ class Credits(Turns):
         """Whether consumers wait for others: never."""
         return False
 
+    @property
+    def is_calm(self) -> bool:
+        """Say no: a link's credit can change at any time."""
+        return False
+
     def changes(self) -> Iterator[LocalConsumer]:
         """Yield the consumers whose leaders must hear of another prefetch."""
         for consumer, held in self._held.items():
