@@ -1,6 +1,7 @@
 """Runs of workflows on a broker in memory, with a clock that jumps."""
 
 from itertools import chain, repeat
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -8,6 +9,8 @@ import trio
 from leveret.client.errors import channel_error
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import Activation
+from leveret.tasks.workflows.reader import Delivered
+from leveret.tasks.workflows.runs import Runs
 from leveret.testing.tasks import worker
 from tests.tasks.workflows.lives import Life, Payments
 
@@ -244,6 +247,54 @@ async def test_a_run_that_kills_its_workers_is_paused_and_its_neighbour_continue
         assert ("PAUSED", 12) == (await poison.status_async(), len(done))
         is_fixed = True
         await poison
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize(("signals_before", "signals_after"), [(0, 1), (30, 0)])
+async def test_a_worker_does_not_rely_on_a_wakeup_that_was_redelivered(
+    app, leveret_broker, autojump_clock, monkeypatch, signals_before, signals_after
+):
+    """After a change of leader, an earlier worker's acknowledgement may still remove it."""
+    lives, take = [], Runs._take
+
+    async def step():
+        if len(lives) < 3:
+            await trio.sleep_forever()
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step)
+
+    def take_and_lose(runs, message):
+        take(runs, message)
+        if len(lives) == 2 and message.properties.type == "start":
+            runs._nursery.start_soon(Delivered.of(message).ack)
+
+    async def keep_all(_):
+        pass
+
+    async def live(signals):
+        lives.append(Life(app))
+        await nursery.start(lives[-1].run)
+        await trio.sleep(1)
+        for _ in range(signals):
+            await run.signal_async("other")
+        await trio.sleep(1)
+        lives[-1].kill()
+        await trio.sleep(1)
+
+    monkeypatch.setattr(Runs, "_take", take_and_lose)
+    app.conf.broker_url = leveret_broker.url
+    async with app.open(), trio.open_nursery() as nursery:
+        run = await main.send()
+        with patch.object(Activation, "_ack_spare_wakeups", keep_all):
+            await live(signals_before)
+        await live(signals_after)
+        lives.append(Life(app))
+        nursery.start_soon(lives[-1].run)
+        with trio.fail_after(60):
+            await run
         nursery.cancel_scope.cancel()
 
 

@@ -43,6 +43,8 @@ LINGER_S: Final = 1.0
 """How long an idle run stays in memory if its next record may come soon. This saves a replay."""
 TURN_S: Final = 5.0
 """After this time, a busy run makes room for other runs that wait for a worker."""
+REDELIVERED_MAX: Final = 10
+"""If a run has more redelivered wake-ups, its worker replaces them with a new one."""
 DEATHS_MAX: Final = 10
 """A run is paused if so many of its workers die in a row, without any progress."""
 RECHECK_MAX_S: Final = 60
@@ -218,11 +220,26 @@ class Activation:
         )
 
     async def _ack_spare_wakeups(self) -> None:
-        """Keep one wake-up. Hundreds of them would keep other runs from reaching this worker."""
-        for wakeup in self._wakeups[1:]:
-            record = wakeup.record
-            is_done = record.kind == records.TIMER or self._history.knows(record.id)
-            if is_done and not self._wakeups[0].message.is_stale:
+        """Keep one wake-up. Hundreds of them would keep other runs from reaching this worker.
+
+        A redelivered one won't do: an earlier worker's acknowledgement may still remove it.
+        """
+        if len(self._wakeups) < 2:
+            return
+        kept = next((one for one in self._wakeups if not one.message.redelivered), None)
+        spare = [
+            one
+            for one in self._wakeups
+            if one is not kept
+            and (one.record.kind == records.TIMER or self._history.knows(one.record.id))
+        ]
+        if kept is None:
+            if len(spare) <= REDELIVERED_MAX:
+                return
+            await self._writer.wake_at(Record(records.TIMER), messages.now_ms())
+            del spare[0]  # `run` tells by its wake-ups whether the run is idle
+        for wakeup in spare:
+            if kept is None or not kept.message.is_stale:
                 self._wakeups.remove(wakeup)
                 await wakeup.ack()
 
