@@ -81,7 +81,7 @@ def test_a_worker_is_started_asked_told_and_stopped(farm):
     assert "has stopped" in stopped.output
     told = (farm / "w1.log").read_text()
     assert "the setting worker_lost_wait has no effect in Leveret" in told
-    assert "worker_max_tasks_per_child works only with processes" in told
+    assert "worker_max_tasks_per_child has no effect, because this worker runs tasks in" in told
     assert not (farm / "w1.pid").exists()
 
 

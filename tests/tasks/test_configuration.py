@@ -75,7 +75,7 @@ def test_a_wrong_value_is_refused(written, words):
         ({"CELERY_SEND_EVENT": True}, None, "did you mean worker_send_task_events?"),
         ({"CELERY_TASK_SERIALISER": "json"}, "CELERY", "did you mean CELERY_TASK_SERIALIZER?"),
         ({"CELERY_ALWAYS_EAGER": True}, "CELERY", "did you mean CELERY_TASK_ALWAYS_EAGER?"),
-        ({"BROKER_URL": "a", "broker_url": "b"}, None, "using broker_url"),
+        ({"BROKER_URL": "a", "broker_url": "b"}, None, "the value of broker_url"),
         ({"TIME_ZONE": "UTC", "DATABASE_URI": "x", "REDIS_HOST": "y", "SECRET_KEY": ""}, None, ""),
         ({"TIME_ZONE": "UTC", "DATABASE_URL": "x", "RESULTS": 1, "task_count": 3}, None, ""),
         ({"TIME_ZONE": "UTC", "CELERY_ONCE": {}, "BROKER": 2}, "CELERY", ""),

@@ -106,7 +106,7 @@ def test_protocol_1_is_read():
     ("headers", "body", "words"),
     [
         ({}, b"{}", "does not contain the name of a task"),
-        ({}, b"hello", "not valid json"),
+        ({}, b"hello", "with the serializer json"),
         ({"task": "t", "id": "7"}, b"[1]", "args, kwargs, embed"),
         ({"task": "t", "id": "7"}, b'["text", {}, null]', "args must be a list"),
         (
@@ -132,7 +132,7 @@ def test_content_that_is_not_accepted_is_not_read():
     )
 
     with pytest.raises(
-        ContentDisallowed, match=r"'pickle' is refused, .* accept_content allows only: json"
+        ContentDisallowed, match=r"'pickle' is refused.* allows only these types: json"
     ):
         message.decode(properties, b"cos\nsystem\n(S'true'\ntR.", JSON)
 
@@ -141,7 +141,7 @@ def test_a_body_that_unfolds_to_too_much_is_refused(monkeypatch):
     monkeypatch.setattr("leveret.tasks.content.BODY_BYTES_MAX", 1000)
     properties, body = sent(Request(task="t", id="7", args=["x" * 5000]), compression="gzip")
 
-    with pytest.raises(InvalidTaskError, match="the decompressed body has more than 1000 octets"):
+    with pytest.raises(InvalidTaskError, match="the decompressed body has more than 1000 bytes"):
         message.decode(properties, body, JSON)
 
 

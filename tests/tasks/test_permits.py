@@ -244,10 +244,10 @@ async def test_a_rate_outlives_its_workers(leveret_broker, autojump_clock):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"at_most": "many"}, "the concurrency limit 'at_most' must be"),
-        ({"at_most": 0}, "the concurrency limit 'at_most' must be"),
+        ({"at_most": "many"}, "the concurrency limit 'at_most' of the task"),
+        ({"at_most": 0}, "the concurrency limit 'at_most' of the task"),
         ({"cluster_rate_limit": "often"}, "a rate limit must be written as"),
-        ({"at_most": 1, "limit_by": "fox"}, r"argument names \(hare, seconds\)"),
+        ({"at_most": 1, "limit_by": "fox"}, r"arguments are: hare, seconds"),
     ],
 )
 def test_a_worker_does_not_begin_with_limits_that_it_cannot_keep(options, text):
@@ -268,6 +268,6 @@ async def test_a_task_fails_if_its_key_cannot_be_told(leveret_broker, autojump_c
 
     async with worker(farm.app(), farm.url), app.open():
         with pytest.raises(
-            InvalidTaskError, match="task feed: its 'limit_by' function raised TypeError"
+            InvalidTaskError, match="the 'limit_by' function of the task feed raised TypeError"
         ):
             await (await app.tasks["feed"].send(1))

@@ -54,8 +54,8 @@ class Source:
             known = self._names.get(name)
             if known is not None and self._read(known) != self._read(word):
                 log.warning(
-                    "%s and %s are two names for the same setting, but have different values: "
-                    "using %s",
+                    "%s and %s are two names for the same setting, but have different values. The "
+                    "app uses the value of %s",
                     known,
                     word,
                     known,
@@ -292,7 +292,9 @@ def named(name: str) -> Any:
         try:
             found = getattr(found, part)
         except AttributeError:
-            raise ImportError(f"cannot import {name!r}: {module!r} has no {part!r}") from None
+            raise ImportError(
+                f"cannot import {name!r}, because the module {module!r} has no attribute {part!r}"
+            ) from None
     return found
 
 

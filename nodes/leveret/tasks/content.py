@@ -270,15 +270,17 @@ def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any
         names = ", ".join(sorted(_BY_TYPE[one].name for one in accept if one in _BY_TYPE))
         what = found.name if found is not None else kind
         raise ContentDisallowed(
-            f"content of type {what!r} is refused, because the setting accept_content allows "
-            f"only: {names}"
+            f"the content type {what!r} is refused. The setting accept_content allows only these "
+            f"types: {names}"
         )
     try:
         return found.decode(body)
     except ImproperlyConfigured:
         raise
     except Exception as error:  # a serializer may raise anything for octets that it did not write
-        raise InvalidTaskError(f"the body is not valid {found.name}: {error}") from error
+        raise InvalidTaskError(
+            f"the body cannot be decoded with the serializer {found.name}: {error}"
+        ) from error
 
 
 BODY_BYTES_MAX: Final = 512 * 1024 * 1024
@@ -326,12 +328,17 @@ def decompress(body: bytes, header: str) -> bytes:
             try:
                 read: bytes = unfolding.decompress(body, BODY_BYTES_MAX + 1)
             except Exception as error:  # each library has errors of its own
-                raise InvalidTaskError(f"the body is not valid {header}: {error}") from error
+                raise InvalidTaskError(
+                    f"the body cannot be decompressed (its compression is {header}): {error}"
+                ) from error
             if len(read) > BODY_BYTES_MAX:
                 raise InvalidTaskError(
-                    f"the decompressed body has more than {BODY_BYTES_MAX} octets"
+                    f"the decompressed body has more than {BODY_BYTES_MAX} bytes"
                 )
             if not unfolding.eof:
-                raise InvalidTaskError(f"the body is not valid {header}: it ends too early")
+                raise InvalidTaskError(
+                    "the body cannot be decompressed, because it ends too early (its compression "
+                    f"is {header})"
+                )
             return read
     raise InvalidTaskError(f"the compression {header!r} is not supported")

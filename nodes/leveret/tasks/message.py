@@ -512,7 +512,9 @@ def _time(told: object, name: str) -> datetime | None:
     try:
         found = told if isinstance(told, datetime) else datetime.fromisoformat(str(told))
     except ValueError:
-        raise InvalidTaskError(f"{name} is not a valid date and time: {told!r}") from None
+        raise InvalidTaskError(
+            f"the task's field {name} is not a valid date and time: {told!r}"
+        ) from None
     return cast("datetime", Moment(_told(found)))
 
 

@@ -203,9 +203,9 @@ class AsyncResult(ResultBase, Generic[T]):
             self.app.look_up(self.id, math.inf if timeout is None else timeout)
             if self.app.replies.has_dropped(self.id) and self.app.reply_to() != STREAM:
                 raise BackendGetMetaError(
-                    f"the result of task {self.id} is lost. This broker does not store results, "
-                    "so the app keeps each one only while its AsyncResult object exists. Keep "
-                    "that object for as long as you need the result"
+                    f"the result of task {self.id} is lost. The app received it, but discarded it "
+                    "when your program no longer had an AsyncResult for it. This broker keeps no "
+                    "copy. Keep the AsyncResult object for as long as you need the result"
                 )
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
                 with suppress(builtins.TimeoutError):
@@ -214,7 +214,8 @@ class AsyncResult(ResultBase, Generic[T]):
             meta = future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
         except builtins.TimeoutError:
             raise TimeoutError(
-                f"no result of task {self.id} within {timeout:g} s; its state is {self.state}"
+                f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
+                f"state is {self.state}"
             ) from None
         finally:
             self.app.replies.leave(self.id, future)

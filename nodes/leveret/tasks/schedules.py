@@ -209,8 +209,8 @@ def _zone_of(moment: datetime) -> tzinfo:
     if abs(in_utc(moment) - clock.now()) < timedelta(minutes=1):
         return UTC
     raise ImproperlyConfigured(
-        "crontab: nowfun returns a time without a time zone. Remove nowfun, and pass the time "
-        "zone instead, for example tz=ZoneInfo('Europe/Berlin')"
+        "the crontab's nowfun returns a time without a time zone. Remove nowfun, and give the "
+        "crontab a time zone instead, such as tz=ZoneInfo('Europe/Berlin')"
     )
 
 
@@ -387,9 +387,14 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
     ) -> None:
         super().__init__(nowfun, app)
         if event not in _SUN:
-            raise InvalidSchedule(f"solar: {event!r} is not one of {', '.join(_SUN)}")
+            raise InvalidSchedule(
+                f"there is no solar event {event!r}. The events are: {', '.join(_SUN)}"
+            )
         if not (-90 <= lat <= 90 and -180 <= lon <= 180):
-            raise InvalidSchedule(f"solar: {lat}, {lon} is not a valid latitude and longitude")
+            raise InvalidSchedule(
+                "a solar schedule needs a latitude from -90 to 90 and a longitude from -180 to "
+                f"180, not {lat} and {lon}"
+            )
         try:
             import ephem  # noqa: PLC0415 - optional
         except ImportError:

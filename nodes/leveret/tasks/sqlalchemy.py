@@ -105,8 +105,8 @@ class Outbox:
             engine = session.get_bind(self._row).engine
             if engine.dialect.is_async:
                 raise ImproperlyConfigured(
-                    "the outbox sends its tasks from a thread, so it needs an engine with a "
-                    "synchronous driver: pass one with Outbox(app, metadata, "
+                    "the outbox needs an engine with a synchronous driver, because it sends its "
+                    "tasks from a thread. Create it with Outbox(app, metadata, "
                     "engine=create_engine(…))"
                 )
             self.engine = engine

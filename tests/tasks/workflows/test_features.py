@@ -288,7 +288,7 @@ async def test_messages_of_a_topic_become_signals(
             await channel.publish(body, key, exchange="amq.topic", properties=properties)
 
         assert ["hay", "oats"] == await run
-    assert 2 == sum("rejected a message from scans" in line for line in caplog.messages)
+    assert 2 == sum("rejected a message from the queue scans" in line for line in caplog.messages)
 
 
 async def test_a_signal_counts_if_its_record_is_stored_long_after_its_wakeup(

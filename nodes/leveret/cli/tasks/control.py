@@ -104,7 +104,8 @@ def _ask(
     names = ARGUMENTS.get(verb, ())
     if len(words) > len(names) and verb not in SEVERAL:
         raise BadConfiguration(
-            f"too many arguments: {verb} takes {' '.join(names).upper() or 'no arguments'}"
+            f"there are too many arguments: the command {verb} takes "
+            f"{' '.join(names).upper() or 'no arguments'}"
         )
     if names and not words and verb not in WITHOUT:
         raise BadConfiguration(
@@ -121,8 +122,8 @@ def _ask(
                 said[name] = float(said[name]) if name != "n" else int(said[name])
             except ValueError:
                 raise BadConfiguration(
-                    f"{verb} {' '.join(names).upper()}: {name.upper()} must be a number, not "
-                    f"{said[name]!r}"
+                    f"the argument {name.upper()} must be a number, not {said[name]!r}. The usage "
+                    f"is: {verb} {' '.join(names).upper()}"
                 ) from None
     with in_words():
         if verb == "revoke_by_stamped_headers":

@@ -108,7 +108,8 @@ def held_by(path: Path | None, pid: int) -> Iterator[None]:
     other = pid_in(path)
     if other is not None and other != pid:
         raise DataUnusable(
-            f"process {other} is using {path}. Stop process {other}, or choose another --pidfile"
+            f"process {other} is using the file {path}. Stop that process, or choose another "
+            "--pidfile"
         )
     path.write_text(f"{pid}\n")
     try:

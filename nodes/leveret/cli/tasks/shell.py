@@ -43,7 +43,9 @@ def shell(app: App, wanted: str | None, *, without_tasks: bool) -> None:
         found = [one for one in ("IPython", "bpython") if importlib.util.find_spec(one)]
         wanted = found[0] if found and sys.stdin.isatty() else ""
     if wanted and importlib.util.find_spec(wanted) is None:
-        raise click.UsageError(f"{wanted} is not installed: pip install {wanted.lower()}")
+        raise click.UsageError(
+            f"the shell {wanted} is not installed. To install it, run: pip install {wanted.lower()}"
+        )
     banner = f"{app!r}: {', '.join(sorted(names))}"
     with in_words():
         if wanted == "IPython":

@@ -433,7 +433,7 @@ def _warn(app: App, *, pool: str) -> None:
         for name in ("worker_max_tasks_per_child", "worker_max_memory_per_child"):
             if app.conf[name]:
                 log.warning(
-                    "the setting %s works only with processes, but this worker runs tasks in "
-                    "threads",
+                    "the setting %s has no effect, because this worker runs tasks in threads. The "
+                    "setting works only with a pool of processes",
                     name,
                 )

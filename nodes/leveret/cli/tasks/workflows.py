@@ -74,8 +74,8 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         say(visible(f"{name} has open runs, but this app has no workflow with that name"))
     if broken:
         raise PromiseBroken(
-            f"deploying this code would pause {broken} of {checked} open runs, because it does "
-            "not match their histories. Use flow.version to keep the old steps for these runs"
+            f"this code does not match the histories of {broken} of {checked} open runs. If you "
+            "deploy it, these runs will pause. Use flow.version to keep the old steps for them"
         )
     say(f"This code can continue all open runs: {checked} checked.")
 
@@ -114,8 +114,8 @@ def _by_http(url: str, operation: Operation[..., Any], **arguments: object) -> o
     except HTTPError as error:
         with error:
             reason = error.read(500).decode(errors="replace")
-        raise NotDone(f"{node} answered with status {error.code}: {reason}") from None
+        raise NotDone(f"the node at {node} answered with status {error.code}: {reason}") from None
     except (OSError, HTTPException, ValueError) as error:
         raise NodeUnreachable(
-            f"{node} cannot be reached, or is not a Leveret node: {error}"
+            f"the server at {node} cannot be reached, or is not a Leveret node: {error}"
         ) from None

@@ -316,7 +316,9 @@ class Scheduler:
                 return task.apply_async(*call, **entry.options)
             return self.send_task(entry.task, *call, **entry.options)
         except Exception as error:
-            raise SchedulingError(f"could not send {entry.name}: {error}") from error
+            raise SchedulingError(
+                f"could not send the periodic task {entry.name}: {error}"
+            ) from error
         finally:
             self._tasks_since_sync += 1
             if self.should_sync():
@@ -413,8 +415,8 @@ class Service:
             kind = named(aliases.get(kind, kind))
         if not (isinstance(kind, type) and issubclass(kind, Scheduler)):
             raise ImproperlyConfigured(
-                f"{kind!r} isn't derived from leveret.tasks.beat.Scheduler. If this class was "
-                "written for Celery, start the command with --as-celery"
+                f"the scheduler {kind!r} isn't derived from leveret.tasks.beat.Scheduler. If this "
+                "class was written for Celery, start the command with --as-celery"
             )
         return kind(
             app=self.app,

@@ -96,7 +96,9 @@ def entries_of(app: App) -> list[Entry]:
     for name, written in {**schedule, **app.periodic}.items():
         missing = [key for key in ("task", "schedule") if not written.get(key)]
         if missing:
-            raise ImproperlyConfigured(f"beat_schedule: {name!r} has no {missing[0]!r}")
+            raise ImproperlyConfigured(
+                f"the entry {name!r} of beat_schedule needs the key {missing[0]!r}"
+            )
         found.append(
             Entry(
                 name,

@@ -33,7 +33,9 @@ def _text(name: str, said: object) -> str:
     if isinstance(said, UUID):
         return str(said)
     if not isinstance(said, str) or len(said.encode(errors="replace")) > NAME_MAX:
-        raise TypeError(f"{name} must be a string of at most {NAME_MAX} octets, not {said!r:.80}")
+        raise TypeError(
+            f"the option {name} must be a string of at most {NAME_MAX} bytes, not {said!r:.80}"
+        )
     return said
 
 

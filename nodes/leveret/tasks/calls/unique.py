@@ -106,7 +106,7 @@ def present(app: Caller, called: AnyResult, key: Key, holder: str) -> AsyncResul
         DuplicateTaskError: who called wants that.
     """
     log.info(
-        "task %s already has the unique key %s, so the duplicate task was not sent",
+        "did not send a duplicate task, because task %s already has the unique key %s",
         holder,
         key.name,
     )
@@ -162,9 +162,9 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     key = replace(key, for_ms=for_ms + int(headers.get("x-delay") or 0))
     if key.for_ms > IDLE_MS:
         raise ImproperlyConfigured(
-            f"{task.task}: a unique key is kept for at most {IDLE_MS // 86_400_000} days. The "
-            "task's delay and unique_for add up to more than that. Schedule the task earlier, or "
-            "set a shorter unique_for"
+            f"the task {task.task} would hold its unique key for too long. Its delay and "
+            f"unique_for may add up to at most {IDLE_MS // 86_400_000} days. Schedule the task "
+            "earlier, or set a shorter unique_for"
         )
     return key
 

@@ -50,7 +50,7 @@ def fill_tables(app: App) -> None:
     """Write the results of this process into the tables of django-celery-results from now on."""
     if not apps.is_installed(TABLES):
         log.warning(
-            "result_backend is %s, so Django needs the app %s. Add this app to INSTALLED_APPS",
+            "the result backend %s needs the Django app %s. Add this app to INSTALLED_APPS",
             DJANGO_DB,
             TABLES,
         )

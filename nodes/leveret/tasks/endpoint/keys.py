@@ -131,8 +131,8 @@ def check_key(option: str, chosen: object, function: Callable[..., Any], name: s
     fields = [chosen] if isinstance(chosen, str) else chosen
     if not isinstance(fields, list | tuple) or not set(fields) <= set(known):
         raise ImproperlyConfigured(
-            f"{name}: {option} must be True, a function, or some of the task's argument names "
-            f"({', '.join(known)}), not {chosen!r}"
+            f"the option {option} of the task {name} cannot be {chosen!r}. It must be True, a "
+            f"function, or a list of argument names. The task's arguments are: {', '.join(known)}"
         )
 
 
@@ -162,9 +162,9 @@ def named(prefix: str, task: str, value: object) -> str:
         text = json.dumps([task, value], sort_keys=True, default=_same)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"{task}: cannot build a key from this call ({error}). A key can contain only plain "
-            "values, such as strings and numbers. List the arguments that form the key, or give a "
-            "function that returns it"
+            f"cannot build a key from this call of the task {task} ({error}). A key can contain "
+            "only plain values, such as strings and numbers. List the arguments that form the "
+            "key, or give a function that returns the key"
         ) from None
     return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 

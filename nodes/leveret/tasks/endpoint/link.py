@@ -269,7 +269,8 @@ class Link:
                 return
         name = batch.messages[0].routing_key
         raise OperationalError(
-            f"could not send the task, because queue {name!r} is deleted again and again"
+            f"could not send the task. The app declared the queue {name!r} several times, but the "
+            "queue was deleted each time"
         )
 
     async def send_async(self, batch: Batch) -> None:

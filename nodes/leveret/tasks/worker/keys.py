@@ -120,7 +120,7 @@ class Keys:
                 await self._link.follow(free(str(headers[HEADER]), str(id_)))
             except ClientError as error:
                 log.warning(
-                    "could not free the unique key of task %s, so the key remains in use until it "
+                    "could not free the unique key of task %s. The key stays in use until it "
                     "expires: %s",
                     id_,
                     error,

@@ -95,8 +95,8 @@ def check_broker(tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee) -> 
     limited = next((task.name for task in tasks if task.cluster_rate_limit), None)
     if limited is not None and guarantee != "exactly once":
         raise ImproperlyConfigured(
-            f"{limited}: cluster_rate_limit needs a Leveret broker; with other brokers, use"
-            " rate_limit, which applies to each worker separately"
+            f"the task {limited} has a cluster_rate_limit, which needs a Leveret broker. With "
+            "other brokers, use rate_limit, which applies to each worker separately"
         )
 
 
@@ -110,8 +110,8 @@ def limits_of(task: Task[..., Any, Any]) -> list[Limit]:
     if task.at_most is not None:
         if not isinstance(task.at_most, int) or task.at_most < 1:
             raise ImproperlyConfigured(
-                f"{task.name}: the concurrency limit 'at_most' must be 1 or more, not "
-                f"{task.at_most!r}"
+                f"the concurrency limit 'at_most' of the task {task.name} must be 1 or more, not "
+                f"{task.at_most}"
             )
         found.append(Limit(task.at_most))
     rate = per_second(task.cluster_rate_limit)
@@ -228,7 +228,7 @@ class Permits:
             ]
         except Exception as error:
             raise InvalidTaskError(
-                f"task {task.name}: its 'limit_by' function raised {error!r}"
+                f"the 'limit_by' function of the task {task.name} raised {error!r}"
             ) from error
         if key is None and callable(task.limit_by):
             return None

@@ -108,8 +108,8 @@ class Worker(Controlled):
         )
         if pool == PROCESSES and processes is None:
             raise ImproperlyConfigured(
-                "the worker's processes must import the app, but the name of its module is "
-                "unknown. Pass the name, for example app_name='proj'"
+                "the worker does not know which module contains the app, so its processes cannot "
+                "import the app. Pass the module's name, for example app_name='proj'"
             )
         named = [app.routes.queue(name) for name in queues or ()]
         super().__init__(
@@ -268,8 +268,8 @@ class Worker(Controlled):
             await self.knows_revoked.wait()
         if waiting.cancelled_caught:
             log.warning(
-                "the worker starts taking tasks without the list of revoked tasks, because the "
-                "list did not load in time. A revoked task may therefore run"
+                "a revoked task may run on this worker. The list of revoked tasks did not load in "
+                "time, so the worker starts without it"
             )
         await self._allow(channel)
         async with trio.open_nursery() as consuming:

@@ -126,8 +126,8 @@ class Flow:
         """
         if inspect.iscoroutinefunction(function):
             raise TypeError(
-                "a query must be defined with `def`, not `async def`. It may only read the "
-                "workflow's variables, so it has nothing to await"
+                "a query must be defined with `def`, not `async def`. A query only reads the "
+                "workflow's variables, and must not wait for anything"
             )
         self._replay.queries[function.__name__] = function
         return function

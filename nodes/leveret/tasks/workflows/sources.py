@@ -81,5 +81,10 @@ async def _forward(message: Message, source: Source, serializer: str, link: Trio
     if problem is None:
         await message.ack()
     else:
-        log.warning("rejected a message from %s: %r", source.queue.name, problem)
+        log.warning(
+            "rejected a message from the queue %s, because it cannot be passed to a workflow run: "
+            "%r",
+            source.queue.name,
+            problem,
+        )
         await message.reject()
