@@ -390,5 +390,5 @@ def test_methods_compare_by_type_and_arguments() -> None:
     ],
 )
 def test_an_argument_that_does_not_fit_is_a_value_error(method: Method) -> None:
-    with pytest.raises(ValueError, match=r"octets|range|large|requires"):
+    with pytest.raises(ValueError, match=r"bytes|range|large|requires"):
         method.encode()

@@ -252,7 +252,9 @@ def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
 
     assert dead is not None
     assert dead.headers[ATTEMPTS] == 1
-    assert "the body is not valid application/json" in str(dead.headers[ERROR])
+    assert "the body cannot be decoded with the content type application/json" in str(
+        dead.headers[ERROR]
+    )
 
 
 def test_without_a_dead_letter_queue_it_is_rejected(

@@ -250,7 +250,9 @@ async def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
         dead = await get(channel, "dead")
 
     assert dead.headers[ATTEMPTS] == 1
-    assert "the body is not valid application/json" in str(dead.headers[ERROR])
+    assert "the body cannot be decoded with the content type application/json" in str(
+        dead.headers[ERROR]
+    )
 
 
 async def test_without_a_dead_letter_queue_it_is_rejected(autojump_clock: MockClock) -> None:

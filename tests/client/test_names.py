@@ -19,7 +19,7 @@ from leveret.client import Misuse, connect
 async def test_a_name_that_cannot_be_written_does_not_stop_later_publishes(leveret_broker, wrong):
     async with connect(leveret_broker.url) as connection, connection.channel() as channel:
         queue = await channel.declare_queue("hares")
-        with pytest.raises(Misuse, match="strings of at most 255 octets"):
+        with pytest.raises(Misuse, match="strings of at most 255 bytes"):
             await channel.publish(b"lost", **{"routing_key": "hares", **wrong})
 
         await channel.publish(b"hare", "hares")

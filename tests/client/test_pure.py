@@ -249,7 +249,7 @@ def test_a_property_that_does_not_fit_is_named() -> None:
         template_of(Properties(priority="high"))  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="the property type cannot be"):
         template_of(Properties(type="t" * 300))
-    with pytest.raises(TypeError, match=r"Properties\(…\), not a dict"):
+    with pytest.raises(TypeError, match="the class Properties, not of dict"):
         template_of({"type": "t"})  # type: ignore[arg-type]
 
 

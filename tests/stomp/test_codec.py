@@ -109,7 +109,7 @@ def test_a_password_in_connect_has_no_escapes() -> None:
         (b"SEND\ncontent-length:1001\n\n", "message size 1001 is larger"),
         (b"SEND\n\n" + bytes(1) + b"SEND\n\n" + b"x" * 1001, "message size above 1000"),
         (b"ACK\n\n" + b"x" * 1025, "message size above 1024"),
-        (b"SEND\na:" + b"x" * HEAD_BYTES_MAX, f"larger than {HEAD_BYTES_MAX} octets"),
+        (b"SEND\na:" + b"x" * HEAD_BYTES_MAX, f"larger than {HEAD_BYTES_MAX} bytes"),
     ],
 )
 @pytest.mark.parametrize("step", [1 << 20, 997])

@@ -252,7 +252,8 @@ def encode_shortstr(text: str) -> bytes:
     octets = text.encode("utf-8", "surrogateescape")
     if len(octets) > SHORTSTR_MAX:
         raise ValueError(
-            f"a short string must have at most {SHORTSTR_MAX} octets, not {len(octets)}"
+            f"the text has {len(octets)} bytes, but an AMQP short string can have at most "
+            f"{SHORTSTR_MAX}"
         )
     return bytes((len(octets),)) + octets
 
@@ -451,14 +452,18 @@ def _write_value(write: Write, value: Value, depth: int) -> None:
     elif isinstance(value, Decimal):
         write(b"D" + _encoded_decimal(value))
     else:
-        raise TypeError(f"a field table cannot hold a {type(value).__name__}")
+        raise TypeError(
+            f"an AMQP field table cannot hold a value of the type {type(value).__name__}"
+        )
 
 
 def _packed(wire: struct.Struct, value: int) -> bytes:
     try:
         return wire.pack(value)
     except struct.error:
-        raise ValueError(f"{value} does not fit into {wire.size} octets") from None
+        raise ValueError(
+            f"the value {value} does not fit into a field of {wire.size} bytes"
+        ) from None
 
 
 def _encoded_int(value: int) -> bytes:
@@ -478,8 +483,8 @@ def _encoded_decimal(value: Decimal) -> bytes:
     if sign or unscaled > 0xFFFFFFFF or scale > 255:
         raise ValueError(
             f"AMQP cannot encode the decimal {value}. A decimal must not be negative, and can "
-            "have at most 255 decimal places. Its digits, read as a whole number, must not exceed "
-            "4294967295"
+            "have at most 255 decimal places. Without the decimal point, the number must not "
+            "exceed 4294967295"
         )
     return _DECIMAL.pack(scale, unscaled)
 

@@ -99,7 +99,8 @@ class Method:
         if len(values) != len(self.FIELDS):
             wrong = values.keys() ^ set(self.FIELDS)
             raise TypeError(
-                f"{self.NAME}: missing or unknown arguments: {', '.join(sorted(wrong))}"
+                f"these arguments of the method {self.NAME} are missing or unknown: "
+                f"{', '.join(sorted(wrong))}"
             )
         for name in self._TABLES:
             if values[name] is None:

@@ -130,7 +130,7 @@ class Decoder:
         try:
             heading = Heading(octets)
         except ValueError:
-            raise Failure(FRAMING, f"unknown protocol header {octets!r}") from None
+            raise Failure(FRAMING, f"the protocol header {octets!r} is not supported") from None
         self._move(heading, f"protocol header {octets!r}")
         return heading
 

@@ -66,7 +66,9 @@ def read(data: bytes, at: int = 0) -> tuple[Composite, int]:
     value, end = decode(data, at)
     said = known(value)
     if not isinstance(said, Composite):
-        raise broken("a frame has no performative")
+        raise broken(
+            "the body of a frame does not begin with a performative, such as open or transfer"
+        )
     return said, end
 
 
@@ -90,7 +92,7 @@ def known(value: object) -> object:
         if one is not None and kind is not None and not isinstance(one, kind):
             raise Failure(
                 INVALID_FIELD,
-                f"field {place + 1} of {cls.__name__} has the wrong type",
+                f"field number {place + 1} of the structure {cls.__name__} has the wrong type",
                 scope="connection",
             )
         fields.append(known(one))
@@ -98,7 +100,7 @@ def known(value: object) -> object:
         if place >= len(fields) or fields[place] is None:
             raise Failure(
                 INVALID_FIELD,
-                f"field {place + 1} of {cls.__name__} is missing",
+                f"field number {place + 1} of the structure {cls.__name__} is missing",
                 scope="connection",
             )
     return cls(*fields)

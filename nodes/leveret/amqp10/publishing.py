@@ -53,7 +53,7 @@ class Publishing:
         try:
             if link.credit < 0:
                 raise Failure(
-                    TRANSFER_LIMIT, "the client sent more messages than it has credit for"
+                    TRANSFER_LIMIT, "the client sent more messages than its link credit allows"
                 )
             if message.is_too_large:
                 detail = f"message size exceeds maximum ({self._message_size_max} bytes)"

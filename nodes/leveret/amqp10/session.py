@@ -149,8 +149,9 @@ class Session:
         if ahead > SERIAL >> 1:
             raise Failure(
                 WINDOW,
-                "the client's flow frame counts transfers that the broker has not sent: its "
-                f"next-incoming-id is {known}, but can be at most {self._next_outgoing}",
+                "the client claims to have received transfers that the broker never sent. Its "
+                f"flow frame has the next-incoming-id {known}, but the highest possible value is "
+                f"{self._next_outgoing}",
                 scope="session",
             )
         self._remote_window = max(flow.incoming_window - ahead, 0)

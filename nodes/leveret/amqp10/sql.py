@@ -136,7 +136,10 @@ class _Parser:
 
     def _need(self, text: str) -> None:
         if not self._take(text):
-            raise SqlError(f"the SQL filter needs {text} before {self._tokens[self._at].text!r}")
+            raise SqlError(
+                f"the SQL filter has a syntax error: {text!r} is missing before "
+                f"{self._tokens[self._at].text!r}"
+            )
 
     def end(self) -> None:
         """Take the end.
@@ -207,7 +210,10 @@ class _Parser:
     def _text(self) -> str:
         token = self._tokens[self._at]
         if token.kind != "text":
-            raise SqlError(f"the SQL filter needs a quoted string before {token.text!r}")
+            raise SqlError(
+                "the SQL filter has a syntax error: a quoted string is missing before "
+                f"{token.text!r}"
+            )
         self._at += 1
         return _unquoted(token.text)
 

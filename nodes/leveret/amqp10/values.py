@@ -187,7 +187,7 @@ def end_of(data: bytes, at: int) -> int:
         code = data[at]
         while code == 0:
             if data[at + 1] == 0:
-                raise broken("nested descriptors are not allowed")
+                raise broken("the descriptor of a value must not have a descriptor of its own")
             at = end_of(data, at + 1)
             code = data[at]
         kind = code >> 4
@@ -198,7 +198,7 @@ def end_of(data: bytes, at: int) -> int:
         elif kind in {0xB, 0xD, 0xF}:
             end = at + 5 + _LENGTH.unpack_from(data, at + 1)[0]
         else:
-            raise broken(f"unknown type {code:#04x}")
+            raise broken(f"a value has the unknown type code {code:#04x}")
     except (IndexError, struct.error):
         raise broken("the data ends in the middle of a value") from None
     if end > len(data):
@@ -237,7 +237,7 @@ def _read_as(code: int, data: bytes, at: int, depth: int) -> tuple[Any, int]:
     if text is not None:
         return text(data[at:end]), end
     if code not in _COMPOUNDS:
-        raise broken(f"unknown type {code:#04x}")
+        raise broken(f"a value has the unknown type code {code:#04x}")
     if not depth:
         raise broken("values are nested too deeply")
     count = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]

@@ -157,7 +157,7 @@ class Channel(Declarations):
             return
         if mandatory:
             raise Misuse(
-                "a mandatory message needs a channel with confirms, because otherwise the client "
+                "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
         await connection._until_live()

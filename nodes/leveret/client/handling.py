@@ -108,7 +108,9 @@ def value_of(message: BaseMessage, serializers: Mapping[str, Serializer]) -> obj
     try:
         return serializers.get(content_type, RAW).decode(message.body)
     except (TypeError, ValueError) as error:
-        raise Undecodable(f"the body is not valid {content_type}: {error}") from error
+        raise Undecodable(
+            f"the body cannot be decoded with the content type {content_type}: {error}"
+        ) from error
 
 
 def log_failure(queue: str, failures: int, error: Exception) -> None:

@@ -85,7 +85,7 @@ class Parameters:
         for given, value in pairs:
             name = _OTHER_NAMES.get(given, given)
             if name in _INSTEAD:
-                raise InvalidUrl(f"the URL's parameter {name!r} is not known: {_INSTEAD[name]}")
+                raise InvalidUrl(f"the URL's parameter {name!r} is not supported: {_INSTEAD[name]}")
             if name not in (*_KNOWN, *_TIMEOUTS, *_PASSED_OVER, "no_verify_ssl"):
                 raise InvalidUrl(
                     f"the URL's parameter {name!r} is not known; the known parameters are: "

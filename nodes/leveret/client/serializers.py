@@ -69,7 +69,7 @@ class Msgpack:
         try:
             value: object = msgpack.unpackb(body)
         except (msgpack.UnpackException, ValueError) as error:
-            raise ValueError(f"malformed MessagePack: {error}") from None
+            raise ValueError(f"the body is not valid MessagePack: {error}") from None
         return value
 
 

@@ -144,7 +144,7 @@ class Decoder:
                     if octet < 0x80:
                         break
                 else:
-                    raise malformed("the length field of a packet is longer than four octets")
+                    raise malformed("the length field of a packet is longer than four bytes")
             self._check(first, size)
             stop = begin + size
             if stop > end:
@@ -173,7 +173,7 @@ class Decoder:
             raise malformed(f"unknown packet type 0x{first:02x}")
         if size > size_max:
             raise MqttError(
-                Reason.PACKET_TOO_LARGE, f"a packet has {size} octets, but the limit is {size_max}"
+                Reason.PACKET_TOO_LARGE, f"a packet has {size} bytes, but the limit is {size_max}"
             )
 
     def _publish(self, first: int, data: bytes, at: int, stop: int) -> Publish:
@@ -181,7 +181,7 @@ class Decoder:
         if qos == 3:
             raise malformed("a packet has QoS 3, but the highest QoS is 2")
         if stop - at < 2:
-            raise malformed("a field extends beyond the end of its packet")
+            raise malformed("the packet ends in the middle of a field")
         end = at + 2 + (data[at] << 8 | data[at + 1])
         packet_id = 0
         if qos:
@@ -192,7 +192,7 @@ class Decoder:
                 raise malformed("DUP must not be set with QoS 0")
             body_at = end
         if body_at > stop:
-            raise malformed("a field extends beyond the end of its packet")
+            raise malformed("the packet ends in the middle of a field")
         if qos and not packet_id:
             raise _no_packet_id()
         topic = text_of(data[at + 2 : end])
@@ -300,7 +300,7 @@ def _no_packet_id() -> MqttError:
 def _wish(topic_filter: str, options: int, *, is_v5: bool) -> Wish:
     qos, handling = options & 3, options >> 4 & 3
     if qos == 3 or handling == 3 or options & (0xC0 if is_v5 else 0xFC):
-        raise malformed(f"invalid subscription options 0x{options:02x}")
+        raise malformed(f"SUBSCRIBE has the invalid subscription options 0x{options:02x}")
     return Wish(topic_filter, qos, options & 4 != 0, options & 8 != 0, handling)
 
 

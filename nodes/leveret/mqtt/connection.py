@@ -349,8 +349,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if len(key.encode()) > RETAINED_TOPIC_OCTETS_MAX:
             raise MqttError(
                 Reason.TOPIC_NAME_INVALID,
-                f"the topic of a retained message may have at most {RETAINED_TOPIC_OCTETS_MAX}"
-                " octets",
+                f"the topic of a retained message may have at most {RETAINED_TOPIC_OCTETS_MAX} "
+                "bytes",
             )
         is_there = self.services.catalog.model.queue(self.vhost, retained_queue(key)) is not None
         if is_there == bool(packet.payload):

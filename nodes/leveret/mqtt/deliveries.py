@@ -63,7 +63,8 @@ class Deliveries:
         if len(self.sent) >= IDS:
             raise MqttError(
                 Reason.QUOTA_EXCEEDED,
-                f"{IDS} messages are not acknowledged yet, so there is no free packet identifier",
+                f"all {IDS} packet identifiers are in use, because the client has not "
+                "acknowledged its messages",
             )
         packet_id = self._last_id
         while True:

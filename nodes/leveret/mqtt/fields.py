@@ -114,7 +114,7 @@ class Reader:
         begin = self._at
         end = begin + size
         if end > self._stop:
-            raise malformed("a field extends beyond the end of its packet")
+            raise malformed("the packet ends in the middle of a field")
         self._at = end
         return self._data[begin:end]
 
@@ -130,11 +130,9 @@ class Reader:
             value |= (octet & 0x7F) << shift
             if octet < 0x80:
                 if shift and not octet:
-                    raise malformed(
-                        "a variable byte integer is encoded with more octets than necessary"
-                    )
+                    raise malformed("a Variable Byte Integer uses more bytes than its value needs")
                 return value
-        raise malformed("a variable byte integer is longer than four octets")
+        raise malformed("a Variable Byte Integer is longer than four bytes")
 
     def binary(self) -> bytes:
         """Read octets behind their length."""
@@ -151,13 +149,13 @@ class Reader:
     def end(self) -> None:
         """Refuse a packet that has more."""
         if self.left:
-            raise malformed("a packet has unexpected octets at its end")
+            raise malformed("a packet has extra bytes after its last field")
 
     def properties(self, allowed: frozenset[Property]) -> Properties:
         """Read properties, of which each must be in `allowed`."""
         size = self.variable()
         if size > self.left:
-            raise malformed("the properties extend beyond the end of their packet")
+            raise malformed("the packet ends in the middle of its properties")
         inner = Reader(self._data, self._at, self._at + size)
         self._at += size
         found: Properties = {}

@@ -70,7 +70,7 @@ def header_of(
         if len(tail) > HEADER_BYTES_MAX:
             raise MqttError(
                 Reason.PACKET_TOO_LARGE,
-                f"the properties of a message are larger than {HEADER_BYTES_MAX} octets",
+                f"the properties of a message are larger than {HEADER_BYTES_MAX} bytes",
             )
     else:
         tail = _plain(qos, retain)

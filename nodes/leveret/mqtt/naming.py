@@ -43,8 +43,8 @@ def shared_queue(group: str, binding_key: str) -> str:
     if len(name.encode()) > NAME_OCTETS_MAX:
         raise MqttError(
             Reason.TOPIC_FILTER_INVALID,
-            "the group name and topic filter of a shared subscription are too long: together, "
-            f"they may have at most {NAME_OCTETS_MAX - len(_SHARED)} octets",
+            "the shared subscription is too long. Its group name and topic filter may have at "
+            f"most {NAME_OCTETS_MAX - len(_SHARED)} bytes together",
         )
     return name
 

@@ -38,7 +38,7 @@ def key_of_topic(topic: str) -> str:
         )
     if len(topic.encode()) > TOPIC_OCTETS_MAX:
         raise MqttError(
-            Reason.TOPIC_NAME_INVALID, f"the topic is longer than {TOPIC_OCTETS_MAX} octets"
+            Reason.TOPIC_NAME_INVALID, f"the topic is longer than {TOPIC_OCTETS_MAX} bytes"
         )
     return topic.translate(_TO_KEY)
 
@@ -99,7 +99,7 @@ def parse_filter(topic_filter: str) -> Filter:
             topic_filter, "the wildcard '+' must stand alone in its level, as in 'a/+/b'"
         )
     if len(pattern.encode()) > TOPIC_OCTETS_MAX:
-        raise _invalid(topic_filter[:64], f"the filter is longer than {TOPIC_OCTETS_MAX} octets")
+        raise _invalid(topic_filter[:64], f"the filter is longer than {TOPIC_OCTETS_MAX} bytes")
     return Filter(group, pattern)
 
 

@@ -103,7 +103,7 @@ class Decoder:
             if blank is None:
                 if len(data) - at >= HEAD_BYTES_MAX:
                     raise malformed(
-                        f"the headers of a frame are larger than {HEAD_BYTES_MAX} octets\n"
+                        f"the headers of a frame are larger than {HEAD_BYTES_MAX} bytes\n"
                     )
                 if b"\0" in data[at:]:
                     raise malformed("a frame has no blank line after its headers\n")
@@ -145,7 +145,7 @@ class Decoder:
             return None
         if data[end]:
             raise malformed(
-                "the frame does not end with a NUL octet after its body (content-length is "
+                "the frame does not end with a NUL byte after its body (content-length is "
                 f"{size})\n"
             )
         return end

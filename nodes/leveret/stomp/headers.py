@@ -86,7 +86,7 @@ def _tail(items: tuple[tuple[str, str], ...]) -> bytes:
     if len(tail) > HEADER_BYTES_MAX:
         raise StompError(
             "Processing error",
-            f"the headers of the message are larger than {HEADER_BYTES_MAX} octets\n",
+            f"the headers of the message are larger than {HEADER_BYTES_MAX} bytes\n",
         )
     return tail
 

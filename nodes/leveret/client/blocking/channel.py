@@ -111,7 +111,7 @@ class Channel(Declarations):
             return
         if mandatory:
             raise Misuse(
-                "a mandatory message needs a channel with confirms, because otherwise the client "
+                "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
         while True:

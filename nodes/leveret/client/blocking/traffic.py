@@ -113,8 +113,8 @@ class Traffic(ConnectionFace):
         if not outcome.is_done:
             if threading.current_thread() is self._thread:
                 raise Misuse(
-                    "a callback must not make a call that waits for the broker. Callbacks run in "
-                    "the connection's own thread, so the call would wait forever"
+                    "a callback must not wait for the broker. It runs in the thread that reads "
+                    "the broker's answers, so it would wait forever"
                 )
             woken = threading.Lock()
             woken.acquire()

@@ -268,8 +268,9 @@ class ChannelCore:
             raise again(self.error)
         if len(body) > self._wire.body_max:
             raise MessageTooLarge(
-                f"the message has {len(body)} octets, but the broker accepts at most "
-                f"{self._wire.body_max}: split it, or store it elsewhere and send a reference"
+                f"the message has {len(body)} bytes, but the broker accepts at most "
+                f"{self._wire.body_max}. Split the message, or store its body elsewhere and send "
+                "a reference"
             )
         kind = PendingPublish if declare is None else DeclaringPublish
         pending = kind(exchange, routing_key, header, body, mandatory)

@@ -71,7 +71,10 @@ def template_of(properties: Properties | None) -> Template:
     if properties is None:
         return PERSISTENT
     if not isinstance(properties, Properties):
-        raise TypeError(f"properties must be Properties(…), not a {type(properties).__name__}")
+        raise TypeError(
+            "the argument 'properties' must be an instance of the class Properties, not of "
+            f"{type(properties).__name__}"
+        )
     if properties.headers is not None:
         return _made_of(properties)
     values = _values_of(properties)

@@ -84,7 +84,10 @@ class Restoring:
             elif call.error is not None:
                 told = {"what": repr(call.method), "why": call.error}
                 log.warning(
-                    "could not declare %(what)s again after a reconnect: %(why)s", told, extra=told
+                    "the client has reconnected, but could not repeat the declaration %(what)s: "
+                    "%(why)s",
+                    told,
+                    extra=told,
                 )
                 self._topology.forget(call.method)
             elif name:

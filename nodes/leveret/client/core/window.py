@@ -124,7 +124,7 @@ class Window:
                 self._prefix(*key)
         except (AttributeError, TypeError, ValueError) as error:
             raise Misuse(
-                "the exchange name and the routing key must be strings of at most 255 octets, not "
+                "the exchange name and the routing key must be strings of at most 255 bytes, not "
                 f"{pending.exchange!r} and {pending.routing_key!r}"
             ) from error
 
