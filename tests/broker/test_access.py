@@ -118,7 +118,7 @@ def test_the_hashes_of_rabbitmq_verify(algorithm: str) -> None:
 def test_a_hash_that_rabbitmq_does_not_write_is_not_imported() -> None:
     with pytest.raises(ValueError, match="unknown hashing algorithm"):
         import_password_hash("scrypt", "")
-    with pytest.raises(ValueError, match="password hash cannot have"):
+    with pytest.raises(ValueError, match="wrong length for the algorithm"):
         import_password_hash("rabbit_password_hashing_md5", base64.b64encode(b"short").decode())
     with pytest.raises(ValueError, match="base64"):
         import_password_hash("rabbit_password_hashing_md5", "*" * 28)

@@ -149,7 +149,9 @@ def test_a_log_that_cannot_be_written_is_told(tmp_path: Path) -> None:
     with start(tmp_path, cluster_ports()) as cluster:
         assert cluster.end() == 4
 
-    assert "node-1.log: Is a directory; correct the permissions" in cluster.lines[-1]
+    assert (
+        "node-1.log cannot be opened: Is a directory; correct the permissions" in cluster.lines[-1]
+    )
 
 
 def test_a_folder_of_another_size_is_refused(tmp_path: Path) -> None:

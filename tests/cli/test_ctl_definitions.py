@@ -51,7 +51,7 @@ def test_a_file_that_cannot_be_written_or_read_says_so(folder: Path) -> None:
         assert 2 == run("export_definitions", "none/out.json").exit_code
         result = run("import_definitions", "none/in.json")
 
-    assert (2, "leveret: none/in.json cannot be read: No such file or directory\n") == (
+    assert (2, "leveret: the file none/in.json cannot be read: No such file or directory\n") == (
         result.exit_code,
         result.output,
     )
@@ -110,8 +110,8 @@ def test_a_file_with_a_mistake_changes_nothing(folder: Path) -> None:
 
     assert 2 == result.exit_code
     assert (
-        "user 'ada': a sha256 password hash cannot have 3 bytes; nothing was changed"
-        in result.output
+        "user 'ada': the password hash has 3 bytes, which is the wrong length "
+        "for the algorithm sha256; nothing was changed" in result.output
     )
     assert [] == asked
 

@@ -66,7 +66,7 @@ def test_the_help_has_groups_examples_and_exit_codes() -> None:
         ("--mandatory -c 0", "--mandatory needs confirms"),
         ("-k news", "--routing-key works only with --exchange"),
         ("--binding-key news", "--binding-key works only with --exchange"),
-        ("--queue-arg x-max-length", "write for example x-max-length=1000"),
+        ("--queue-arg x-max-length", "NAME=VALUE, such as x-max-length=1000"),
         ("--rate -1", "--rate must be a number of messages per second"),
         ("--interval 0", "--interval must be longer than 0"),
         ("--compare amqp://b", "--compare also needs the duration of the run"),

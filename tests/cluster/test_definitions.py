@@ -177,7 +177,11 @@ def test_what_has_no_place_is_refused_alone(cluster: Cluster) -> None:
 
 def test_what_cannot_be_made_changes_nothing(cluster: Cluster) -> None:
     users = [{"name": "fine"}, {"name": "broken", "password_hash": "AAAA"}]
-    with pytest.raises(NotDone, match="user 'broken': a sha256 password hash cannot have 3 bytes"):
+    with pytest.raises(
+        NotDone,
+        match="user 'broken': the password hash has 3 bytes, which is the wrong length "
+        "for the algorithm sha256",
+    ):
         ask_once(data_of(cluster[0]), "import_definitions", Imported, definitions={"users": users})
 
     assert "fine" not in [user["name"] for user in export(cluster[0])["users"]]
@@ -243,5 +247,9 @@ def test_a_file_with_mistakes_keeps_no_node_from_starting(
 
     assert ["amq.fanout"] == [one["source"] for one in export(node)["bindings"]]
     log = node.log.read_text()
-    for text in ("sha256 password hash", 'user "from-ldap" does not exist', 'no exchange "missp'):
+    for text in (
+        "wrong length for the algorithm sha256",
+        'user "from-ldap" does not exist',
+        'no exchange "missp',
+    ):
         assert text in log.replace("\\", "")

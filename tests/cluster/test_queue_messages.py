@@ -147,7 +147,7 @@ def test_delayed_messages_are_listed_and_cancelled_through_any_node(
     assert ["1800000", "2700000", "3600000"] == [first[0], second[0], third[0]]
     assert Cancelled(messages=1) == cancel(cluster, 1, name, second[1])
     assert [first, third] == listed(0)
-    with pytest.raises(NotDone, match="is not delayed"):
+    with pytest.raises(NotDone, match="has no delayed message"):
         cancel(cluster, 1, name, second[1])
     assert Cancelled(messages=2) == cancel(cluster, 2, name, None)
     assert [] == listed(1)

@@ -30,9 +30,7 @@ def test_an_entry_says_the_newest_format_that_one_of_its_batches_takes() -> None
     entry = b"".join(encode_entry(7, [batch(1), batch(3), batch(2)]))
 
     assert 3 == len(decode_entry(entry, newest=3).batches)
-    with pytest.raises(
-        NewerFormat, match="has format 3, but this program can read only formats up to 2"
-    ):
+    with pytest.raises(NewerFormat, match="has format 3, but the newest supported format is 2"):
         decode_entry(entry, newest=2)
     with pytest.raises(BadEntry, match="version 5"):
         decode_entry(b"\x05" + entry[1:], newest=3)

@@ -473,7 +473,7 @@ async def test_a_program_that_is_too_old_for_its_log_ends_and_says_so(
             await trio.sleep(10)
 
     assert raised.group_contains(
-        NewerFormat, match="has format 2, but this program can read only formats up to 1"
+        NewerFormat, match="has format 2, but the newest supported format is 1"
     )
 
 

@@ -207,7 +207,7 @@ def test_files_are_read_in_the_encodings_that_editors_and_shells_write(
 def test_a_file_in_a_code_page_says_where_and_what_to_do(tmp_path: Path) -> None:
     (tmp_path / "leveret.toml").write_bytes('[node]\ndata_dir = "Zürich"'.encode("latin-1"))
 
-    assert "line 2 is not UTF-8 (octet 0xfc); save the file as UTF-8" in problems(tmp_path)[0]
+    assert "line 2 is not UTF-8 (byte 0xfc); save the file as UTF-8" in problems(tmp_path)[0]
 
 
 @pytest.mark.parametrize(

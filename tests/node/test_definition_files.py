@@ -51,7 +51,7 @@ def test_a_file_is_the_same_however_it_was_saved(octets: bytes) -> None:
 @pytest.mark.parametrize(
     ("octets", "text"),
     [
-        (TEXT.encode("latin-1"), r"line 1 is not UTF-8 \(octet 0xfc\); save the file as UTF-8"),
+        (TEXT.encode("latin-1"), r"line 1 is not UTF-8 \(byte 0xfc\); save the file as UTF-8"),
         (b'{"vhosts": [],\n "queues" []}', r"expected ':' \(line 2\)"),
         (
             b'{"queues": [{"name": "q"}]}',

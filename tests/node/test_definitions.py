@@ -354,7 +354,7 @@ def test_only_the_argument_gives_a_queue_its_type() -> None:
             {"user": "ada", "vhost": "/", "configure": "a[", "write": "", "read": ""},
             "permission of 'ada' in '/': not a regular expression",
         ),
-        ("users", {"name": "ada", "password_hash": "AAAA"}, "user 'ada': a sha256 password hash"),
+        ("users", {"name": "ada", "password_hash": "AAAA"}, "user 'ada': the password hash has"),
         (
             "policies",
             {"name": "p", "vhost": "/", "pattern": "", "definition": {"max-length": "a"}},

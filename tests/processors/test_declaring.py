@@ -133,12 +133,12 @@ async def test_what_takes_from_an_exchange_has_a_queue_that_goes_with_it(autojum
             "which is its own source queue",
         ),
         ('{"type": "split", "src_queue": "q"}', "the possible fields are dest-exchange"),
-        ('{"type": "web-hook", "src-queue": "q", "url": "ftp://a/"}', "is not a URL such as"),
+        ('{"type": "web-hook", "src-queue": "q", "url": "ftp://a/"}', "is not a valid URL"),
         (
             '{"type": "web-hook", "src-queue": "q", "url": "http://a:b@c/"}',
-            "this is not a URL such as",
+            "this is not a valid URL",
         ),
-        ('{"type": "web-hook", "src-queue": "q", "url": "http://{body}/"}', "is not a URL such as"),
+        ('{"type": "web-hook", "src-queue": "q", "url": "http://{body}/"}', "is not a valid URL"),
         (
             '{"type": "web-hook", "src-queue": "q", "url": "http://a/{b"}',
             "an opening brace without",

@@ -116,8 +116,9 @@ async def test_what_fails_for_good_goes_aside_with_the_beginning_of_the_answer(
     ) == told["x-processor-error"]
     assert (500, "no€ " * 250) == (told["x-processor-status"], told["x-processor-answer"])
     assert (
-        "cannot fill in {body.id}, because its value in this message is null. A template accepts "
-        "only strings, numbers and booleans" == failed[b'{"no id": 1}']["x-processor-error"]
+        "the placeholder {body.id} cannot be filled in, because its value in this message is "
+        "null. A template accepts only strings, numbers and booleans"
+        == failed[b'{"no id": 1}']["x-processor-error"]
     )
 
 

@@ -116,7 +116,10 @@ async def test_nodes_that_joined_link_with_each_other(
             {"token": b"another token, of 32 bytes too.."},
             "the new node has the token of another cluster, or somebody is",
         ),
-        ({"cluster": "rabbits"}, "this cluster is called 'hares', not 'rabbits'"),
+        (
+            {"cluster": "rabbits"},
+            "the new node wants to join the cluster 'rabbits', but this cluster is called 'hares'",
+        ),
     ],
     ids=["token", "cluster"],
 )
@@ -254,7 +257,7 @@ async def test_somebody_else_at_the_newcomers_address_is_no_newcomer(
             net.listeners[HERE.host, HERE.port] = net.listeners[at.host, at.port]
 
         nursery.start_soon(take_port)
-        with pytest.raises(Refused, match=r"answers at 127\.0\.0\.1:30002 is not the new node"):
+        with pytest.raises(Refused, match=r"127\.0\.0\.1:30002, but another program answers there"):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests

@@ -303,7 +303,7 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
         nursery.cancel_scope.cancel()
 
     why = (
-        f"node {old.node} was started with an old data folder, but the cluster knows of a newer "
+        f"node {old.node} was started with an old data folder. It has already run with a newer "
         "one. Start the node with its newest folder, or with an empty one"
     )
     assert {
@@ -327,7 +327,7 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         await start(nursery, older)
         with trio.fail_after(30):
             while not any(
-                "was started with an old data folder, but the cluster knows" in reason(r)
+                "was started with an old data folder. It has already run" in reason(r)
                 for r in caplog.records
             ):
                 await trio.lowlevel.checkpoint()

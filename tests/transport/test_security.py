@@ -74,7 +74,7 @@ def test_missing_and_malformed_files_are_clear_errors(tmp_path: Path) -> None:
     ClusterCredentials("hares", new_token()).save(tmp_path)
     (tmp_path / "node.pem").write_text("half")
     with pytest.raises(
-        TransportError, match=r"contains only some of the files ca\.pem, node\.pem and node\.key"
+        TransportError, match=r"ca\.pem, node\.pem and node\.key, but the folder .* only some"
     ):
         ClusterCredentials.load(tmp_path)
     (tmp_path / "token").write_text("no digits")
@@ -149,7 +149,7 @@ def test_certificates_that_do_not_fit_their_key_are_a_clear_error(tmp_path: Path
     one = authority.issue(ONE, tmp_path / "1", now=NOW)
     two = authority.issue(TWO, tmp_path / "2", now=NOW)
 
-    with pytest.raises(TransportError, match="cannot use the certificate"):
+    with pytest.raises(TransportError, match="cannot be set up with the certificate"):
         TlsFiles(one.authority, one.certificate, two.key).context(server_side=True)
 
 

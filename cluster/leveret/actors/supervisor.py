@@ -68,7 +68,9 @@ class Supervisor:
             ActorStopped: the supervisor is stopping.
         """
         if self._is_stopping:
-            raise ActorStopped(f"{name} cannot start, because the node is stopping")
+            raise ActorStopped(
+                f"the internal task {name} cannot start, because the node is stopping"
+            )
         mailbox: Mailbox[M] = Mailbox(name, high=high, limit=limit, probe=self._probe)
         self._children[mailbox] = None
         self._nursery.start_soon(self._keep, mailbox, make, heir, escalates, name=name)

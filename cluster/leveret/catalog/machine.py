@@ -115,7 +115,11 @@ class CatalogMachine:
         if not state or not state[0]:
             raise ValueError("the data is not a snapshot of the cluster's catalog")
         if state[0] > SNAPSHOT_VERSION:
-            raise NewerFormat("a snapshot of the catalog", state[0], SNAPSHOT_VERSION)
+            raise NewerFormat(
+                "this program cannot read a snapshot of the cluster's catalog",
+                state[0],
+                SNAPSHOT_VERSION,
+            )
         self.model.load(msgspec.msgpack.decode(memoryview(state)[1:], type=State))
         self._events[:] = [c.Restored()]
 

@@ -178,7 +178,11 @@ def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
     try:
         version, stamp_ms, count = _ENTRY.unpack_from(payload)
         if version > FORMATTED + newest:
-            raise NewerFormat("an entry of the log", version - FORMATTED, newest)
+            raise NewerFormat(
+                "this program cannot read an entry of the Raft log",
+                version - FORMATTED,
+                newest,
+            )
         if version != VERSION and version < FORMATTED:
             raise BadEntry(f"the log entry has the unknown version {version}")
         offset = _ENTRY.size

@@ -41,7 +41,7 @@ class NewerFormat(StorageError):
 
     def __init__(self, what: str, found: int, known: int) -> None:
         super().__init__(
-            f"{what} has format {found}, but this program can read only formats up to {known}"
+            f"{what}. It has format {found}, but the newest supported format is {known}"
         )
 
 

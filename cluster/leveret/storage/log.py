@@ -177,8 +177,9 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                f"cannot change the saved pair (term, vote) from {(self.term, self.voted_for)} to "
-                f"{(term, voted_for)}"
+                f"the Raft log has saved term {self.term} and the vote {self.voted_for}. It "
+                f"cannot change them to term {term} and the vote {voted_for}, because a term "
+                "never decreases and a vote is final"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1

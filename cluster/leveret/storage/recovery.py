@@ -90,7 +90,9 @@ class RecoveredGroup:
 
     def _refuse(self, found: Parsed, segment: int, reason: str) -> None:
         name = segment_name(segment)
-        raise CorruptJournal(name, found.offset, f"Raft group {self.number}: {reason}")
+        raise CorruptJournal(
+            name, found.offset, f"the log of Raft group {self.number} is damaged: {reason}"
+        )
 
 
 class Recovered:
@@ -148,8 +150,8 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
             raise CorruptJournal(
                 reader.name,
                 0,
-                "this journal file contains no valid record; only the newest journal file is "
-                "allowed to be empty",
+                "this journal file contains no valid record. Only the newest file may be empty, "
+                "and this is an older one",
             )
         disk.remove(reader.name)
     return None
@@ -193,8 +195,8 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            f"the file is damaged before offset {size}, in data that had already been synced to "
-            "disk",
+            "the file is damaged here. This is not an interrupted write, because the file had "
+            f"been synced to disk up to offset {size}",
         )
 
 

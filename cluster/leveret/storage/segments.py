@@ -211,7 +211,7 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        f"the file is damaged before offset {durable}, in data that had already "
-                        "been synced to disk",
+                        "the file is damaged here. This is not an interrupted write, because the "
+                        f"file had been synced to disk up to offset {durable}",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

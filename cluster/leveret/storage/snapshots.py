@@ -101,8 +101,8 @@ class Snapshots:
         if damaged or log_first_index > 1:
             what = f"is damaged ({', '.join(damaged)})" if damaged else "is missing"
             raise CorruptSnapshot(
-                f"the log of Raft group {group} begins at entry {log_first_index}, but the snapshot"
-                f" of the entries before it {what}"
+                f"the snapshot of Raft group {group} {what}. The node needs it, because the "
+                f"group's log begins only at entry {log_first_index}"
             )
         return None
 

@@ -87,7 +87,10 @@ class Admitter:
         request = JoinRequest.parse(first.payload)
         me, token = self._party.identity, self._party.credentials.token
         if request.cluster not in ("", me.cluster):
-            raise Refused(f"this cluster is called {me.cluster!r}, not {request.cluster!r}")
+            raise Refused(
+                f"the new node wants to join the cluster {request.cluster!r}, but this cluster is "
+                f"called {me.cluster!r}"
+            )
         answer = JoinAnswer.of(me).payload(self._party.make_nonce(NONCE_BYTES))
         answered = await say(wire, JOIN, answer)
         proofs = Proofs(token=token, binding=self._binding, request=first.body, answer=answered)
@@ -206,7 +209,9 @@ class Admitter:
                 f"the cluster cannot reach the new node at {at} ({describe(error)}); {ADVICE}"
             ) from error
         if not proves(answer, proofs.reached()):
-            raise Refused(f"the program that answers at {at} is not the new node; {ADVICE}")
+            raise Refused(
+                f"the new node gave the address {at}, but another program answers there; {ADVICE}"
+            )
 
     async def _read_reached(self, probe: Wire) -> object:
         """Return the proof of who is there, whatever it may be; None if it is not even a frame."""

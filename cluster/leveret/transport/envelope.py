@@ -224,6 +224,6 @@ class Decoder:
             messages.append(decode_body(stream))
         elif self._streams_bytes + _STREAM_BYTES * len(self._streams) > self._unfinished_max_bytes:
             raise EnvelopeError(
-                f"another node has sent {len(self._streams)} incomplete messages, which together "
-                f"exceed the limit of {self._unfinished_max_bytes} bytes"
+                f"another node has begun {len(self._streams)} messages without finishing them. "
+                f"Together, they exceed the limit of {self._unfinished_max_bytes} bytes"
             )

@@ -146,9 +146,9 @@ class Party:
             )
         if they.restored != me.restored:
             raise Refused(
-                f"nodes {they.node} and {me.node} belong to two different clusters that are both "
-                f"called {me.cluster!r}. One of the clusters was restored from a back-up, and a "
-                "restored cluster counts as a new one"
+                f"nodes {they.node} and {me.node} belong to different clusters, although both "
+                f"clusters are called {me.cluster!r}. One cluster was restored from a back-up, "
+                "which makes it a new cluster"
             )
         if wire.is_tls and wire.certified is None:
             raise Refused(

@@ -104,7 +104,8 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         raise refusal(payload)
     if channel not in channels:
         raise Refused(
-            f"the other side sent {_printable(channel)} instead of {' or '.join(channels)}"
+            f"the other side sent a message of the type {_printable(channel)}, but this node "
+            f"expected the type {' or '.join(channels)}"
         )
     return Opening(channel, payload, body)
 
@@ -199,7 +200,8 @@ class Fields:
             raise self._malformed(key)
         if not low <= value < below:
             raise Refused(
-                f"the field {key} in the other node's {self._what} message is out of range"
+                f"the other node sent an invalid {self._what} message: the field {key} is out of "
+                "range"
             )
         return value
 

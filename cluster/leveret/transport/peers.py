@@ -99,8 +99,8 @@ class Peers:
         """
         if identity.cluster != credentials.cluster:
             raise TransportError(
-                "the token and certificates in the data folder are for the cluster "
-                f"{credentials.cluster!r}, but this node belongs to {identity.cluster!r}"
+                f"this node belongs to the cluster {identity.cluster!r}, but the token and "
+                f"certificates in its data folder are for the cluster {credentials.cluster!r}"
             )
         self.up: frozenset[NodeId] = frozenset()
         """The nodes reported up and not yet down."""
@@ -381,8 +381,8 @@ class Peers:
         if self._notices.is_news("strangers", "too many"):
             count = len(self._strangers)
             log.warning(
-                "too many connections are waiting to log in on the port for nodes; closing the "
-                "oldest one",
+                "the port for other nodes has too many connections that have not logged in. This "
+                "node closes the oldest one",
                 extra={"count": count},
             )
         until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
@@ -424,8 +424,8 @@ class Peers:
         they, old = hello.identity, self._links.get(hello.identity.node)
         if they.node < self._me.node:
             raise Refused(
-                f"node {they.node} must not open a connection to node {self._me.node}: only the "
-                "node with the higher id opens the connection"
+                f"node {they.node} must not open a connection to node {self._me.node}. Between "
+                "two nodes, the one with the higher id always opens the connection"
             )
         if old is None or old.failure is not None:
             return
@@ -512,8 +512,8 @@ class Peers:
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder, but the cluster knows of "
-                "a newer one. Start the node with its newest folder, or with an empty one"
+                f"node {they.node} was started with an old data folder. It has already run with a "
+                "newer one. Start the node with its newest folder, or with an empty one"
             )
         check_format(they.software, they.newest_format, self._agreed_format())
         for node, link in self._links.items():

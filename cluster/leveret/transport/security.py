@@ -96,8 +96,8 @@ class TlsFiles:
             context.load_cert_chain(self.certificate, self.key)
         except OSError as error:  # ssl.SSLError is one
             raise TransportError(
-                f"cannot use the certificate {self.certificate} with the key {self.key} and the"
-                f" authority {self.authority}: {error}"
+                f"TLS cannot be set up with the certificate {self.certificate}, the key "
+                f"{self.key} and the CA certificate {self.authority}: {error}"
             ) from error
         return context
 
@@ -117,7 +117,9 @@ class TlsFiles:
         try:
             return x509.load_pem_x509_certificates(_read(self.certificate))[0]
         except ValueError as error:
-            raise TransportError(f"{self.certificate} is not a certificate: {error}") from error
+            raise TransportError(
+                f"the file {self.certificate} is not a certificate: {error}"
+            ) from error
 
 
 def newcomer_context() -> ssl.SSLContext:
@@ -183,8 +185,8 @@ class ClusterCredentials:
         there = [p for p in (files.authority, files.certificate, files.key) if p.exists()]
         if there and len(there) < 3:
             raise TransportError(
-                f"{folder} contains only some of the files ca.pem, node.pem and node.key; TLS "
-                "needs all three"
+                "TLS needs the three files ca.pem, node.pem and node.key, but the folder "
+                f"{folder} contains only some of them"
             )
         if there:
             _read_private(files.key)
@@ -267,7 +269,7 @@ class CertificateAuthority:
             return cls.parse(cluster, _read(certificate), _read_private(key))
         except ValueError as error:
             raise TransportError(
-                f"{certificate} and {key} cannot be used to sign certificates: {error}"
+                f"the files {certificate} and {key} cannot be used to sign certificates: {error}"
             ) from error
 
     @classmethod

@@ -96,7 +96,10 @@ def import_password_hash(algorithm: str | None, encoded: str) -> PasswordHash:
     name, salt_bytes, digest_bytes = _ALGORITHMS[known]
     salted = base64.b64decode(encoded, validate=True)
     if len(salted) != salt_bytes + digest_bytes:
-        raise ValueError(f"a {name} password hash cannot have {len(salted)} bytes")
+        raise ValueError(
+            f"the password hash has {len(salted)} bytes, which is the wrong length for the "
+            f"algorithm {name}"
+        )
     return PasswordHash(name, salted[:salt_bytes], salted[salt_bytes:])
 
 

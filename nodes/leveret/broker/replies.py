@@ -154,8 +154,8 @@ class ReplyDesk:
             return True
         if consumer.waiting_bytes > WAITING_BYTES_MAX:
             log.warning(
-                "a client does not read the replies to its requests, so the node dropped some of "
-                "them",
+                "the node dropped some replies to a client's requests, because the client is not "
+                "reading them",
                 extra={"vhost": vhost, "channel": consumer.channel, "replies": len(records)},
             )
             return False

@@ -76,7 +76,7 @@ def _known(error: BaseException, config: NodeConfig) -> Failure | None:
     if isinstance(error, NewerFormat):
         return DataUnusable(
             f"the data in {config.node.data_dir} is from a newer version of Leveret: {error}."
-            " Install that version; nothing was changed"
+            " Install the newer version; nothing was changed"
         )
     if isinstance(error, SyncFailed):
         return DataUnusable(

@@ -57,7 +57,7 @@ def _assignment(text: str) -> Flag:
     name, equals, value = text.partition("=")
     if not equals:
         raise click.BadParameter(
-            f"{text!r} has no value; write for example amqp.heartbeat_s=30s",
+            f"the setting {text!r} has no value. Write NAME=VALUE, such as amqp.heartbeat_s=30s",
             param_hint="--set",
         )
     return Flag("--set", name.strip(), value.strip())

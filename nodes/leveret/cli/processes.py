@@ -210,10 +210,10 @@ class Processes:
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "the node's first process was removed from the cluster. It cannot start "
-                    "afresh, because its data folder contains those of the other processes. "
-                    "Remove the other processes from the cluster too. Then start the node with an "
-                    "empty data folder"
+                    "the node's first process was removed from the cluster. It cannot start again "
+                    "with an empty data folder, because the other processes keep their data "
+                    "inside that folder. Remove the other processes from the cluster too. Then "
+                    "start the node with an empty data folder"
                 )
             return True
         return False
@@ -226,9 +226,9 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "stopped restarting the processes, because one of them does not serve "
-                        "clients after its restart. Look at the log of that process, then send "
-                        "SIGHUP again",
+                        "a restarted process does not serve clients, so the node did not restart "
+                        "the remaining ones. Look at the log of that process, then send SIGHUP "
+                        "again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )
                     break

@@ -163,7 +163,7 @@ async def check_certificate(call: Call, within: str, unit: str) -> object:
     days = DAYS.get(unit.lower())
     if days is None or not within.isdecimal():
         raise bad_request(
-            f"write the time as NUMBER/UNIT, such as 1/months; units: {', '.join(DAYS)}"
+            f"write the time as NUMBER/UNIT, such as 1/months. The units are: {', '.join(DAYS)}"
         )
     path = call.parts.config.amqp.tls_certificate
     if path is None:

@@ -153,7 +153,9 @@ async def show_delayed(call: Call, vhost: str | None = None) -> Shown:
 async def delete_delayed(call: Call, vhost: str, queue: str, sequence: str) -> None:
     """Delete a delayed message before it is due."""
     if not sequence.isdecimal():
-        raise bad_request(f"expected the sequence number of a message, not {sequence!r}")
+        raise bad_request(
+            f"the sequence number of a message must be a whole number, not {sequence!r}"
+        )
     await call.ask(cancel_delayed, vhost=vhost, queue=queue, sequence=int(sequence))
 
 

@@ -240,9 +240,9 @@ class Watches:
                 raise CallError(
                     503,
                     "unavailable",
-                    "the Tasks page is open for too many combinations of user and virtual host "
-                    f"(at most {WATCHES_MAX} on each node). Close the pages that you do not need, "
-                    "and try again later",
+                    "the Tasks page is open too many times. A node can show it for at most "
+                    f"{WATCHES_MAX} pairs of user and virtual host. Close the pages that you do "
+                    "not need, and try again later",
                 )
             watch = self._watches[key] = Watch()
             watch.look()

@@ -49,11 +49,11 @@ def restore(back_up: Path, folder: Path) -> Restored:
         (SURVIVOR_FILE, "a node has already started with it"),
     ):
         if not (back_up / name).is_file():
-            raise CannotRestore(f"{back_up} cannot be restored, because {what}")
+            raise CannotRestore(f"the folder {back_up} cannot be restored, because {what}")
     if folder.exists() and {one.name for one in folder.iterdir()} - OF_DISKS:
         raise CannotRestore(
-            f"{folder} is not empty. Restoring a back-up never overwrites existing data, so "
-            "choose a new folder"
+            f"the folder {folder} is not empty. Choose a new folder, because restoring a back-up "
+            "never overwrites existing data"
         )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     unfinished = Path(tempfile.mkdtemp(prefix=".restore.", dir=folder))
@@ -79,7 +79,9 @@ async def _checked(disk: Disk, back_up: Path) -> Restored:
     """Read all that is there; return what it is."""
     member = read_membership(disk)
     if member is None or not Survival(disk).is_restored:
-        raise CannotRestore(f"{back_up} is the data folder of a node, not a back-up")
+        raise CannotRestore(
+            f"the folder {back_up} is not a back-up; it is the data folder of a node"
+        )
     journal, snapshots = await Journal.open(disk, JournalConfig()), Snapshots(disk)
     try:
         for log in journal.logs:

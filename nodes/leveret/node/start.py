@@ -107,7 +107,7 @@ async def register(
             wanted = deque(one for one in wanted if one not in later)
             await _merge(catalog, wanted)
         except CatalogTimeout:
-            log.warning("waiting for a majority of the cluster's nodes")
+            log.warning("this node is waiting for a majority of the cluster's nodes")
         except ChangeRefused:
             if member.node not in catalog.model.removed_nodes:
                 raise
@@ -163,9 +163,10 @@ def _check_shards(config: NodeConfig, catalog: Catalog) -> None:
     cluster = catalog.model.cluster
     if cluster is not None and cluster.shards > config.consensus.shards:
         raise MembershipError(
-            f"consensus.shards is {config.consensus.shards} on this node, but the cluster divides "
-            f"its queues among {cluster.shards} Raft groups. Set consensus.shards to "
-            f"{cluster.shards} or more"
+            "the setting consensus.shards is too low. It is the number of Raft groups for queues, "
+            f"and the cluster already has {cluster.shards}. That number can grow, but never "
+            f"shrink. Raise the setting from {config.consensus.shards} to at least "
+            f"{cluster.shards}"
         )
 
 
@@ -233,7 +234,7 @@ async def until_voters(replicas: Replicas, nodes: Collection[NodeId]) -> None:
         if trio.current_time() >= next_log_s:
             next_log_s += WAIT_LOG_S
             log.info(
-                "waiting until this node has received the cluster's data",
+                "this node is waiting until it has received the cluster's data",
                 extra={"until_voters": sorted(nodes)},
             )
         await trio.sleep(LOOK_S)

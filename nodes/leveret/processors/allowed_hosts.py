@@ -115,9 +115,9 @@ def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]
     ]
     if not good:
         raise HostRefused(
-            f"{host} has the address {', '.join(found) or '(none)'}, which is not public. To "
-            "allow calls to such a host, add its address to processors.web_hosts; its name is not "
-            "enough"
+            f"the host {host} has the address {', '.join(found) or '(none)'}, which is not "
+            "public. To allow calls to this host, add its IP address to processors.web_hosts. "
+            "Listing only its name is not enough"
         )
     return good
 

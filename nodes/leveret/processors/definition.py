@@ -283,8 +283,9 @@ def split_url(url: str) -> Url:
     shown = "this" if "@" in url else repr(url)  # a password stands before an @
     if found is None:
         raise DefinitionError(
-            f"{shown} is not a URL such as https://api.example.com/items/{{body.id}}. The host "
-            "must not contain a placeholder. Put passwords in request-headers, not in the URL"
+            f"{shown} is not a valid URL. Write a URL such as "
+            f"https://api.example.com/items/{{body.id}}. The host must not contain a placeholder. "
+            "Put passwords in request-headers, not in the URL"
         )
     scheme = found["scheme"].lower()
     port = int(found["port"] or (443 if scheme == "https" else 80))
@@ -311,7 +312,7 @@ def key_of(secret: str) -> bytes:
         key = b""
     if not secret.startswith("whsec_") or not 24 <= len(key) <= 64:
         raise DefinitionError(
-            'a secret must consist of "whsec_" followed by 24 to 64 octets in base64. To create '
+            'a secret must consist of "whsec_" followed by 24 to 64 bytes in base64. To create '
             'one, run: echo "whsec_$(openssl rand -base64 32)"'
         )
     return key
@@ -349,8 +350,8 @@ def check_name(name: str) -> None:
     """
     if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
         raise DefinitionError(
-            "a processor's name must be 1 to 238 octets long. It becomes part of the names of the "
-            "processor's queues, and those have a length limit"
+            "a processor's name must be 1 to 238 bytes long. The names of its queues contain this "
+            "name, and can have at most 255 bytes"
         )
 
 

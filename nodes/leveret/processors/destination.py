@@ -45,6 +45,6 @@ class Destination:
         key = self._key.of(*taken.given(self._key))
         if len(key.encode("utf-8", "surrogateescape")) > SHORTSTR_MAX:
             raise ProcessingFailed(
-                f"the routing key of the new message has more than {SHORTSTR_MAX} octets"
+                f"the routing key of the new message has more than {SHORTSTR_MAX} bytes"
             )
         return key

@@ -74,7 +74,9 @@ class Expression:
             self._compiled = jmespath.compile(text)
             self.growth = _growth(self._compiled.parsed)
         except JMESPathError as error:
-            raise ExpressionError(f"{text!r} is not valid JMESPath: {_first_line(error)}") from None
+            raise ExpressionError(
+                f"the expression {text!r} is not valid JMESPath: {_first_line(error)}"
+            ) from None
         except RecursionError:
             raise ExpressionError("the expression is nested too deeply") from None
         self.sees_body = _sees_body(self._compiled.parsed)
@@ -140,8 +142,9 @@ class Template:
             if value is None or isinstance(value, list | dict):
                 found = "null" if value is None else "a list or an object"
                 raise ExpressionError(
-                    f"cannot fill in {{{part.text}}}, because its value in this message is "
-                    f"{found}. A template accepts only strings, numbers and booleans"
+                    f"the placeholder {{{part.text}}} cannot be filled in, because its value in "
+                    f"this message is {found}. A template accepts only strings, numbers and "
+                    "booleans"
                 )
             texts.append(quote(value if isinstance(value, str) else json.dumps(value)))
         return "".join(texts)
@@ -163,8 +166,8 @@ def _parts(text: str) -> Iterator[str | Expression]:
             at = end + 1
         elif one == "}":
             raise ExpressionError(
-                f"{text!r} has a closing brace without an opening one: to write a brace, double"
-                " it (}})"
+                f"the template {text!r} has a closing brace without an opening one. For a literal "
+                f"brace, write }}}}"
             )
         else:
             plain += one
@@ -193,7 +196,8 @@ def _end_of_expression(text: str, start: int) -> int:
                 return at
         at += 1
     raise ExpressionError(
-        f"{text!r} has an opening brace without a closing one: to write a brace, double it ({{{{)"
+        f"the template {text!r} has an opening brace without a closing one. For a literal brace, "
+        f"write {{{{"
     )
 
 

@@ -99,7 +99,7 @@ def _with_settings(config: NodeConfig, settings: Mapping[str, object]) -> NodeCo
         try:
             value = setting.parse(raw)
         except ValueError as error:
-            raise ValueError(f"{name} = {raw!r}: {error}") from None
+            raise ValueError(f"the setting {name} cannot be {raw!r}: {error}") from None
         section, _, key = name.partition(".")
         config = replace(config, **{section: replace(getattr(config, section), **{key: value})})
     return config

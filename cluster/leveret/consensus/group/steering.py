@@ -82,7 +82,7 @@ class Steering:
         if engine.propose_configuration(following):
             self._lasts.clear()
             log.info(
-                "changing the members of a Raft group",
+                "this node is changing the members of a Raft group",
                 extra={
                     "group": self._group,
                     "voters": list(following.voters),

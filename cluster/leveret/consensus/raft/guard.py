@@ -277,7 +277,9 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             case Installed(term, index):
                 self.replication.receive_installed(peer, term, index)
             case _:
-                raise AssertionError(f"unexpected message: {type(message).__name__}")
+                raise AssertionError(
+                    f"this node cannot handle a Raft message of the type {type(message).__name__}"
+                )
 
     def _raise_term(self, peer: NodeId, term: int) -> None:
         """Make the core step down into a newer term: a vote request that no log can grant."""

@@ -64,7 +64,7 @@ class Manifest:
         try:
             version, stamp_ms, size = _HEAD.unpack_from(state)
             if version > VERSION:
-                raise NewerFormat("a snapshot", version, VERSION)
+                raise NewerFormat("this program cannot read a snapshot", version, VERSION)
             if version != VERSION:
                 raise BadSnapshot(
                     f"the snapshot has version {version}, but this program can read only "

@@ -56,8 +56,8 @@ class Announcer:
             if not self._is_losing:
                 self._is_losing = True
                 log.warning(
-                    "the queues that receive the broker's events and traces are too slow, so the "
-                    "node drops some of these messages",
+                    "the node is dropping some of its event and trace messages, because the "
+                    "queues that receive them are too slow",
                     extra={"vhost": vhost, "exchange": exchange},
                 )
             return

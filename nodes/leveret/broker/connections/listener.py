@@ -382,8 +382,8 @@ class Listener:
         except (trio.TooSlowError, *GONE) as error:
             if handshake is not None and handshake.is_being_checked:
                 log.warning(
-                    "refused a login, because too many clients are logging in at once. The node "
-                    "could not check the password in time",
+                    "refused a login, because the node could not check the password in time. Too "
+                    "many clients are logging in at once",
                     extra={"connection": name, "setting": "amqp.handshake_timeout_s"},
                 )
                 return

@@ -53,17 +53,20 @@ def backup(*, folder: Path, data_dir: Path | None, node_name: str | None, as_jso
     folder = folder.absolute()
     try:
         if folder.exists() and any(folder.iterdir()):
-            raise BadConfiguration(f"{folder} is not empty; give the name of a new folder")
+            raise BadConfiguration(
+                f"the folder {folder} is not empty; give the name of a new folder"
+            )
         if folder.is_mount():  # a finished copy cannot take its place
             raise BadConfiguration(
-                f"{folder} is the root of a disk. A finished back-up replaces its target folder, "
-                "which is impossible for a root. Choose a new folder inside it"
+                f"the folder {folder} is a mount point. Choose a new folder inside it. The "
+                "finished back-up must replace the folder that you give, and a mount point cannot "
+                "be replaced"
             )
         folder.parent.mkdir(parents=True, exist_ok=True)
         # Under its name it is whole, or not there.
         unfinished = tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent)
     except OSError as error:
-        raise BadConfiguration(f"{folder} cannot be written: {error.strerror}") from None
+        raise BadConfiguration(f"the folder {folder} cannot be written: {error.strerror}") from None
     try:
         done = trio.run(partial(_back_up, node, Path(unfinished), is_quiet=as_json))
         os.rename(unfinished, folder)  # noqa: PTH104 - onto an empty folder

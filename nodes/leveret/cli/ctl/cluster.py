@@ -122,8 +122,8 @@ def _rebalance(
     if reply.failed:
         first = reply.failed[0]
         raise NotDone(
-            f"{len(reply.failed)} Raft groups could not change their leader. The first is group "
-            f"{first.group}: {first.text}. Try again"
+            f"{len(reply.failed)} Raft groups could not change their leader; try again. Group "
+            f"{first.group} gave this reason: {first.text}"
         )
 
 
@@ -308,9 +308,9 @@ async def _wait_until_gone(folder: Path, removed: Removed, *, is_quiet: bool) ->
             say(f"{removed.name} has left all groups")
         return
     raise NotDone(
-        f"{removed.name} was removed from the cluster. After {GONE_WITHIN_S:g} s, it is still a "
-        f"member of groups {' '.join(map(str, said))}. The cluster keeps trying to remove it from "
-        "these Raft groups; see `leveret ctl cluster status`"
+        f"{removed.name} was removed from the cluster, but has not left all Raft groups within "
+        f"{GONE_WITHIN_S:g} s. It is still a member of groups {' '.join(map(str, said))}. The "
+        "cluster keeps trying; see `leveret ctl cluster status`"
     )
 
 

@@ -38,7 +38,7 @@ def _export_definitions(*, target: Target, file: str, vhost: str | None) -> None
         with os.fdopen(descriptor, "wb") as opened:
             opened.write(f"{json_text(definitions)}\n".encode())
     except OSError as error:
-        raise BadConfiguration(f"{file} cannot be written: {error.strerror}") from None
+        raise BadConfiguration(f"the file {file} cannot be written: {error.strerror}") from None
     counts = {part: len(of_it) for part, of_it in definitions.items() if isinstance(of_it, list)}
     text = ", ".join(f"{count} {part}" for part, count in counts.items())
     target.say(counts, f"{file}: {text}")
@@ -82,7 +82,7 @@ def _read(file: str) -> bytes:
         with open(file, "rb") as opened:  # noqa: PTH123 - as the shell gave it
             return opened.read()
     except OSError as error:
-        raise BadConfiguration(f"{file} cannot be read: {error.strerror}") from None
+        raise BadConfiguration(f"the file {file} cannot be read: {error.strerror}") from None
 
 
 def _without_passwords(definitions: Definitions) -> Definitions:

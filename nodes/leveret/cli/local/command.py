@@ -145,8 +145,8 @@ def run_cluster(plan: Plan, *, program: Sequence[str] = NODE_PROGRAM) -> None:
         if not str(error.filename or "").startswith(str(plan.folder)):
             raise
         raise DataUnusable(
-            f"{error.filename}: {error.strerror}; correct the permissions of the data folder or"
-            " choose another one with --data-dir"
+            f"the path {error.filename} cannot be used: {error.strerror}; correct the permissions "
+            "of the data folder or choose another one with --data-dir"
         ) from error
     except BaseExceptionGroup as group:
         failure = failure_in(group)
@@ -253,8 +253,8 @@ class _Session:
                 await trio.sleep(0.05)
             return
         raise PromiseBroken(
-            f"{when}, the cluster did not confirm {STEP_CONFIRMS} messages within"
-            f" {STEP_WITHIN_S:g} s; look at the logs in {self._plan.folder}"
+            f"the cluster did not confirm {STEP_CONFIRMS} messages within {STEP_WITHIN_S:g} s "
+            f"({when}); look at the logs in {self._plan.folder}"
         )
 
     def _rows(self) -> list[Row]:

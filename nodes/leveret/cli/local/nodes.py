@@ -247,8 +247,8 @@ class LocalCluster:
             log = node.log.open("ab")
         except OSError as error:
             raise DataUnusable(
-                f"{node.log}: {error.strerror}; correct the permissions of the data folder or"
-                " choose another one with --data-dir"
+                f"the log file {node.log} cannot be opened: {error.strerror}; correct the "
+                "permissions of the data folder or choose another one with --data-dir"
             ) from error
         with log:
             node.launch(command, log)
@@ -299,15 +299,15 @@ class LocalCluster:
                 for node in nodes:
                     if node.state is State.DOWN and not self._restarts:
                         raise InternalFailure(
-                            f"{node.name} exited while it was starting ({node.ending}); the last "
-                            f"lines of {node.log}:\n{node.log_tail()}"
+                            f"{node.name} exited while it was starting ({node.ending}). These are "
+                            f"the last lines of {node.log}:\n{node.log_tail()}"
                         )
                 await trio.sleep(POLL_S)
             return
         silent = next(node for node in nodes if node.state is not State.UP)
         raise InternalFailure(
-            f"{silent.name} did not answer within {START_WITHIN_S:g} s; the last lines of "
-            f"{silent.log}:\n{silent.log_tail()}"
+            f"{silent.name} did not answer within {START_WITHIN_S:g} s. These are the last lines "
+            f"of {silent.log}:\n{silent.log_tail()}"
         )
 
     async def stop(self) -> None:

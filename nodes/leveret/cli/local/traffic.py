@@ -125,8 +125,8 @@ class Traffic:
             raise PromiseBroken(
                 f"{len(lost)} confirmed messages did not arrive within {ARRIVES_WITHIN_S:g} s "
                 f"(first missing number: {lost[0] if lost else 'none'}). They are lost, or stuck "
-                f"in the queue 'demo'. {self.ledger.invented} messages arrived that nobody had "
-                "sent"
+                f"in the queue 'demo'. The consumer also received {self.ledger.invented} messages "
+                "that nobody had sent"
             )
 
     async def _end(self, role: str, *, within_s: float) -> None:
@@ -136,8 +136,8 @@ class Traffic:
                 await trio.sleep(_POLL_S)
             return
         raise PromiseBroken(
-            f"the {role} program did not finish within {within_s:g} s. Some published messages "
-            f"are not confirmed yet ({self.counts()})"
+            f"the demonstration's {role} program did not finish within {within_s:g} s. Some "
+            f"published messages are not confirmed yet ({self.counts()})"
         )
 
     def close(self) -> None:

@@ -252,4 +252,4 @@ def _write(path: Path | None, text: str) -> None:
     try:
         path.write_text(text, encoding="utf-8")
     except OSError as error:
-        raise BadConfiguration(f"{path} cannot be written: {error.strerror}") from error
+        raise BadConfiguration(f"the file {path} cannot be written: {error.strerror}") from error

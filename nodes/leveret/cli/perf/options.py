@@ -293,7 +293,7 @@ def _argument(text: str) -> tuple[str, Argument]:
     name, equals, value = text.partition("=")
     if not equals or not name:
         raise click.UsageError(
-            f"--queue-arg {text!r} is not NAME=VALUE: write for example x-max-length=1000"
+            f"--queue-arg must have the form NAME=VALUE, such as x-max-length=1000, not {text!r}"
         )
     if _NUMBER.fullmatch(value):
         return name, int(value)

@@ -18,7 +18,7 @@ def text_of(octets: bytes) -> str:
     except UnicodeDecodeError as error:
         line = octets.count(b"\n", 0, error.start) + 1
         raise ValueError(
-            f"line {line} is not UTF-8 (octet 0x{octets[error.start]:02x}); save the file as UTF-8"
+            f"line {line} is not UTF-8 (byte 0x{octets[error.start]:02x}); save the file as UTF-8"
         ) from None
 
 

@@ -58,7 +58,7 @@ def read_definitions(path: Path) -> tuple[Definitions, list[str]]:
     try:
         octets = path.read_bytes()
     except OSError as error:
-        raise DefinitionsError(f"{path} cannot be read: {error.strerror}") from error
+        raise DefinitionsError(f"the file {path} cannot be read: {error.strerror}") from error
     return decode_definitions(octets, str(path))
 
 

@@ -225,7 +225,10 @@ def _fields(body: object, kinds: Mapping[str, type]) -> dict[str, Any]:
     for name, value in body.items():
         kind = kinds.get(name) if isinstance(name, str) else None
         if kind is None or not isinstance(value, kind):
-            raise ControlError("malformed", f"bad property {name!r}: {value!r}")
+            raise ControlError(
+                "malformed",
+                f"the property {name!r} is unknown, or its value {value!r} has the wrong type",
+            )
     return {str(name): to_table(value) for name, value in body.items()}
 
 

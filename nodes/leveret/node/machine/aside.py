@@ -41,7 +41,7 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "could not write a file for a bug report. The file would have described a command "
-                "that the node skipped in the Raft log",
+                "the node skipped a command in the Raft log, and could not save that command in a "
+                "file for a bug report",
                 extra={"file": name},
             )

@@ -390,7 +390,7 @@ async def _join(
             "find the token in the data folder of any member, in the file "
             f"{CREDENTIALS_FOLDER}/token"
         )
-    log.info("joining a cluster", extra={"by": str(at)})
+    log.info("this node is joining a cluster", extra={"by": str(at)})
     told = ""
     began_s = trio.current_time()
     give_up_at = began_s + JOIN_PATIENCE_S

@@ -121,7 +121,7 @@ class Roster:
             if is_new and now_s - self._asked_s.get(node, -AGAIN_S) >= AGAIN_S:
                 self._asked_s[node] = now_s
                 log.info(
-                    "adding a node to the cluster",
+                    "the cluster is adding a node",
                     extra={"peer": node, "incarnation": introduced.incarnation},
                 )
                 self._catalog.submit(

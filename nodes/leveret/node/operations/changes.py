@@ -95,8 +95,8 @@ async def fresh(parts: NodeParts) -> Model:
     except CatalogTimeout:
         raise ControlError(
             "unavailable",
-            "this node's data may be outdated, because it could not reach a majority of the nodes "
-            f"within {FRESH_WITHIN_S:g} s",
+            f"this node could not reach a majority of the nodes within {FRESH_WITHIN_S:g} s, so "
+            "its data may be outdated",
             remedy="look at `leveret ctl cluster status`",
         ) from None
     return parts.catalog.model

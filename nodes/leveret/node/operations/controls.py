@@ -192,7 +192,7 @@ class Controls:
             return await control.handler(**given)
         if control.check is None:
             raise ControlError(
-                "forbidden", f"only the owner of the node's data folder can use {name}"
+                "forbidden", f"only the owner of the node's data folder can use the command {name}"
             )
         control.check(asker, arguments)
         return control.seen(asker, await control.handler(**given))

@@ -57,7 +57,8 @@ async def set_global_parameter(
     if name in OF_THE_CLUSTER:
         raise ControlError(
             "refused",
-            f"the parameter {name} cannot be changed here, because it belongs to the cluster",
+            f"the cluster manages the parameter {name} itself, so you cannot change it with this "
+            "command",
             remedy="to change the name of the cluster, use set_cluster_name or PUT /cluster-name",
         )
     done = await change(parts, set_command(await fresh(parts), name, value))

@@ -72,8 +72,8 @@ def _check_effort(model: Model, vhost: str, text: str) -> None:
     if len(hard) == HARD_NAMES_MAX:
         raise ControlError(
             "refused",
-            f"the pattern {text!r} is too slow. At least {HARD_NAMES_MAX} names, such as "
-            f"{hard[0]!r}, each take more than {STEPS_MAX} steps to match",
+            f"the pattern {text!r} is too slow. It needs more than {STEPS_MAX} steps to check the "
+            f"name {hard[0]!r}. At least {HARD_NAMES_MAX} names are this slow to check",
             remedy=(
                 "avoid a repetition inside a repetition: write ^[\\w.]+$ instead of ^(\\w+[.]?)+$"
             ),

@@ -55,8 +55,8 @@ def check_tag(asker: Asker, tag: Tag) -> None:
         raise ControlError(
             "forbidden",
             _WORDS[tag],
-            remedy="an administrator can give the user this tag with: leveret ctl "
-            f"set_user_tags NAME {tag}",
+            remedy=f"an administrator can give the user the tag '{tag}' with this command: "
+            f"leveret ctl set_user_tags NAME {tag}",
         )
 
 

@@ -57,8 +57,8 @@ def check_patterns(*patterns: str) -> None:
                 "refused",
                 str(error),
                 remedy=(
-                    "'.*' matches all names, and '' matches none; the syntax is that of PCRE, as"
-                    " in RabbitMQ"
+                    "write a regular expression in PCRE syntax, as in RabbitMQ. For example, '.*' "
+                    "matches all names, and '' matches none"
                 ),
             ) from None
 

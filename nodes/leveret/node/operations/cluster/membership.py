@@ -58,8 +58,9 @@ async def cluster_remove(parts: NodeParts, node: str) -> Removed:
     if leaving.groups:
         raise ControlError(
             "unavailable",
-            f"{leaving.name} was not removed, because groups {' '.join(map(str, leaving.groups))}"
-            f" still need it{leaving.waits_for and ': '}{leaving.waits_for}",
+            f"{leaving.name} was not removed, because the Raft groups "
+            f"{' '.join(map(str, leaving.groups))} still need "
+            f"it{leaving.waits_for and ': '}{leaving.waits_for}",
             remedy="try again later",
         )
     member = NodeId(leaving.node)
@@ -145,8 +146,8 @@ def _check_majority(
     if others and 2 * len(others & up) <= len(others):
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed, because a majority of the other nodes must be "
-            f"running. Only {len(others & up)} of these {len(others)} nodes can be reached",
+            f"{node.name} cannot be removed now. Only {len(others & up)} of the {len(others)} "
+            "other nodes can be reached, but a majority of them must be running",
             remedy=(
                 f"start {_named(others - up, names)} first. If a node is lost for good, remove "
                 "that node instead"
@@ -271,11 +272,12 @@ def _token(parts: NodeParts) -> bytes:
     if token is None or parts.endpoints.peers is None:
         raise ControlError(
             "unavailable",
-            f"{parts.identity.name} runs alone: it has no port for connections from other nodes",
+            f"other nodes cannot join {parts.identity.name}, because it has no port for their "
+            "connections",
             remedy=(
-                "start the node again with --peer-listen HOST:25672; it keeps its data. As HOST, "
-                "give an address that the other nodes can reach. If they all run on this machine, "
-                "use 127.0.0.1"
+                "start the node again with --peer-listen HOST:25672; it keeps its data. Replace "
+                "HOST with an address that the other nodes can reach. If they all run on this "
+                "machine, use 127.0.0.1"
             ),
         )
     return token

@@ -35,8 +35,10 @@ async def cluster_survive(
     if voters <= {me.node}:
         raise ControlError(
             "refused",
-            f"{me.name} does not need this command, because it is already the only voting node",
-            remedy="to remove the lost nodes, use `leveret ctl cluster remove`",
+            f"{me.name} can already work without the other nodes, because it is the only voting "
+            "node",
+            remedy="if `leveret ctl cluster status` still lists lost nodes, remove them with "
+            "`leveret ctl cluster remove`",
         )
     up = [others.get(node, f"node {node}") for node in parts.admin.others]
     if up:

@@ -125,8 +125,8 @@ async def cancel_delayed(
     if sequence is not None and total == 0:
         raise ControlError(
             "not_found",
-            f'message {sequence} of queue "{found.name}" is not delayed; it may already have '
-            "been delivered or deleted",
+            f'queue "{found.name}" has no delayed message with the number {sequence}. The message '
+            "may already have been delivered or deleted",
             remedy="see `leveret ctl list_delayed`",
         )
     return Cancelled(messages=total)
@@ -275,8 +275,8 @@ async def move_messages_here(
     except Interrupted:
         raise ControlError(
             "unavailable",
-            "the queue's leader changed during the move. It is not known how many messages were "
-            f"moved (at most {count})",
+            f"the queue's leader changed during the move. Up to {count} messages may have been "
+            "moved, but the exact number is not known",
             remedy="look at the message counts in `leveret ctl list_queues`, then run the command"
             " again for the remaining messages",
         ) from None

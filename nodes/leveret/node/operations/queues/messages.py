@@ -91,7 +91,7 @@ async def _peek(
     ):
         if value < 0 or (highest is not None and value > highest):
             limit = "not be negative" if highest is None else f"be 0 to {highest}"
-            raise ControlError("refused", f"{name} must {limit}, not {value}")
+            raise ControlError("refused", f"the parameter {name} must {limit}, not {value}")
     return await ask_leader(
         parts,
         await find_queue(parts, vhost, queue),

@@ -158,12 +158,16 @@ async def retry_run(
     place = (step or "").strip() or (failed[-1] if failed else "")
     if place not in history.steps:
         problem = (
-            f'has no step "{place}"'
+            f'it has no step "{place}"'
             if place
-            else "has no failed step; name the step that you want to retry"
+            else "it has no failed step; name the step that you want to retry"
         )
         remedy = "see `leveret ctl show_run`"
-        raise ControlError("refused", f'run "{run}" {problem}', remedy=remedy)
+        raise ControlError(
+            "refused",
+            f'the workflow run "{run}" cannot be retried, because {problem}',
+            remedy=remedy,
+        )
     await _publish(parts, queue, Record(records.RETRY, place=place, epoch=history.epoch))
     return Retried(workflow, run, place)
 
