@@ -274,6 +274,23 @@ async def test_a_passing_reader_displaces_nothing_from_the_cache(autojump_clock:
         assert recent is log.command_at(49)
 
 
+async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock: MockClock) -> None:
+    async with running(new_disk(), JournalConfig(segment_bytes=16 << 20)) as journal:
+        journal.runs_ahead = True
+        log = journal.log(1)
+        log.append(b"first", 1, 1)
+        await settle(journal)
+        await trio.sleep(0.1)
+
+        for index in range(2, 14):
+            with this_turn():
+                log.append(bytes(1 << 20), index, 1)
+
+        assert 1 + 8 == log.durable_index
+        await settle(journal)
+        assert 13 == log.durable_index
+
+
 def test_a_segment_size_that_offsets_cannot_hold_is_refused() -> None:
     with pytest.raises(ValueError, match="segment_bytes"):
         JournalConfig(segment_bytes=1 << 40)

@@ -55,6 +55,7 @@ _RETRY_S = 0.5
 _SEGMENT_BYTES_MIN = 1 << 16  # on a disk that is nearly full; a file takes some room of its own
 _VOUCH_AFTER_S = 1.0
 _OPEN_FILES_MAX = 64
+_AHEAD_BYTES_MAX = 8 << 20  # limits what a power loss can take from `written` queues
 
 
 @dataclass(frozen=True)
@@ -308,7 +309,12 @@ class Journal:
         if self._idle is None or (self._written == self.durable and not self._buffered):
             return
         tail, is_syncing = self._tail, self._syncing > self.durable
-        if is_syncing and (tail is None or not self.runs_ahead or not self._fits(tail)):
+        if is_syncing and (
+            tail is None
+            or not self.runs_ahead
+            or tail.unsynced_bytes >= _AHEAD_BYTES_MAX
+            or not self._fits(tail)
+        ):
             return  # the next flush takes it
         try:
             if tail is not None and self._begin(tail, is_syncing=is_syncing):

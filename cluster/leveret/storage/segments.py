@@ -77,6 +77,11 @@ class Tail:
         """Bytes of records that one more flush can hold."""
         return self._capacity - self._file.size - MARK_BYTES
 
+    @property
+    def unsynced_bytes(self) -> int:
+        """Bytes that were written, but wouldn't survive a power loss yet."""
+        return self._file.size - self.durable
+
     def end_here(self) -> None:
         """Take nothing more: the disk has no room for what was to come."""
         self._capacity = self._file.size
