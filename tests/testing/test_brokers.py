@@ -165,7 +165,7 @@ async def test_what_the_broker_fails_with_ends_the_test() -> None:
     ("settings", "said"),
     [
         ({"amqp.heartbeats": 1}, "no setting 'amqp.heartbeats'"),
-        ({"amqp.heartbeat_s": -1}, "amqp.heartbeat_s = -1: "),
+        ({"amqp.heartbeat_s": -1}, "amqp.heartbeat_s cannot be -1: "),
         ({"node.id": 3}, "leveret.testing sets node.id itself"),
     ],
 )
