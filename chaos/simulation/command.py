@@ -47,7 +47,9 @@ def _kinds(text: str) -> tuple[str, ...]:
 @click.option("--seed", type=int, help="Run this seed alone.")
 @click.option("--seeds", default="0-19", show_default=True, help="Run these seeds.")
 @click.option("--faults", default="", help="Draw from these faults only, such as kill,isolate.")
-@click.option("--nodes", type=int, help="Nodes of each cluster, instead of mostly three.")
+@click.option(
+    "--nodes", type=click.IntRange(min=1), help="Nodes of each cluster, instead of mostly three."
+)
 @click.option("--amqp10", is_flag=True, help="Let the clients of queues use AMQP 1.0.")
 @click.option("--mutation", default="", help="Plant this known mistake first.")
 @click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes at a time.")
@@ -68,6 +70,11 @@ def sim(
 
     Prints a line a seed, and at the end PASS or FAIL. The same seed gives the same run.
     """
+    if nodes is not None and nodes < 3 and not faults:
+        raise click.UsageError(
+            "some faults need three nodes. For a smaller cluster, choose the faults yourself, "
+            "for example with --faults kill"
+        )
     kinds, simulator = _kinds(faults), "amqp10" if amqp10 else "nodes"
     if mutation and mutation not in MUTATIONS:
         raise click.BadParameter(f"{mutation!r} is none of {', '.join(MUTATIONS)}")
