@@ -156,17 +156,17 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
     processor = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     machine = "unknown processor" if processor is None else processor[1].strip()
     other = rows[0].figures.get(RABBITMQ)
-    beside = f" beside {RABBITMQ} {other.version}" if other and other.version else ""
+    against = f" against {RABBITMQ} {other.version}" if other and other.version else ""
     about = (
-        f"Measured with `make bench`{beside} on {time.strftime('%Y-%m-%d')}, on an {machine} with "
-        f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. For "
-        f"each row, the clients used Leveret for {seconds:g} s, and then RabbitMQ for as long.\n"
+        f"Measured with `make bench`{against} on {time.strftime('%Y-%m-%d')}, on an {machine} with "
+        f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. Each "
+        f"load ran for {seconds:g} s on each broker, first on Leveret and then on RabbitMQ.\n"
         "There was one producer, and one consumer with a prefetch of 200. Unless the column "
         '"Load" says otherwise, messages had 1 KiB, were persistent, and were confirmed and '
         "acknowledged.\n"
         "The window is the number of messages that can wait for their confirms at the same time.\n"
         "On one node, RabbitMQ used a classic queue, which confirms messages before they are on "
-        "disk. Leveret does the same in the row for one node with "
+        "disk. Leveret also confirms without waiting for the disk if the queue has "
         "[`x-durability: written`](amqp.md#durability). "
         "On three nodes, RabbitMQ used a quorum queue, which always waits for the disks.\n"
         "The rows with ÷ show Leveret's figure divided by RabbitMQ's."
