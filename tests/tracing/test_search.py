@@ -143,7 +143,7 @@ async def test_a_leader_of_an_older_version_is_named_as_the_obstacle(autojump_cl
         answer = await search(here.nodes[2], text="x")
 
     assert answer.status == 503
-    assert "older version" in answer.json["reason"]
+    assert "its version is too old" in answer.json["reason"]
 
 
 async def test_moving_needs_the_permission_to_write_to_the_destination(autojump_clock) -> None:

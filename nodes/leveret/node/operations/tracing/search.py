@@ -105,26 +105,17 @@ async def search_messages(
         raise _refused("a search needs at least one criterion: text, header, field, age or size")
     source = await find_queue(parts, vhost, queue)
     target = None if destination is None else await find_queue(parts, vhost, destination)
-    try:
-        return await ask_leader(
-            parts,
-            source,
-            search_here,
-            criteria=msgspec.to_builtins(criteria),
-            destination=None if target is None else target.uid,
-            delete=delete,
-            count=count,
-            after=after,
-            until=until,
-        )
-    except ControlError as error:
-        if error.kind != "malformed":
-            raise
-        raise ControlError(
-            "unavailable",
-            f'the leader of queue "{queue}" runs an older version, which cannot search',
-            remedy="try again when all nodes are upgraded",
-        ) from None
+    return await ask_leader(
+        parts,
+        source,
+        search_here,
+        criteria=msgspec.to_builtins(criteria),
+        destination=None if target is None else target.uid,
+        delete=delete,
+        count=count,
+        after=after,
+        until=until,
+    )
 
 
 def _refused(text: str) -> ControlError:
