@@ -164,7 +164,7 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
         "There was one producer, and one consumer with a prefetch of 200. Unless the column "
         '"Load" says otherwise, messages had 1 KiB, were persistent, and were confirmed and '
         "acknowledged.\n"
-        "The window is the number of messages that can wait for their confirms at the same time.\n"
+        'With "window 100", the producer has up to 100 unconfirmed messages at a time.\n'
         "On one node, RabbitMQ used a classic queue, which confirms messages before they are on "
         "disk. Leveret also confirms without waiting for the disk if the queue has "
         "[`x-durability: written`](amqp.md#durability). "

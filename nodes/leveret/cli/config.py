@@ -95,7 +95,7 @@ In a variable or an option, paths are relative to the current folder.
 def _row(key: str, described: Setting) -> str:
     about = described.about
     if described.at_limit:
-        about += f" **When this limit is reached:** {described.at_limit}"
+        about += f" {described.at_limit}"
     default = f"`{described.shown_default}`" if described.shown_default else "none"
     if described.default_text:
         default = described.default_text

@@ -64,9 +64,9 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
 async def close_connections(call: Call, name: str | None = None) -> None:
-    """Close a connection. To close all connections of a user, use the path with `username`.
+    """Close a connection. `DELETE /connections/username/USER` closes all connections of a user.
 
-    To tell the clients why, set the header `x-reason`.
+    If you set the header `x-reason`, the client receives its text as the reason.
     """
     _check_user(call, "administrator")
     reason = call.request.headers.get("x-reason") or CLOSED_BY_USER

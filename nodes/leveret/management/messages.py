@@ -170,7 +170,10 @@ async def move(
     after: int = 0,
     sequences: list[int] | None = None,
 ) -> Moved:
-    """[Move messages](#move-messages) to another queue, keeping their order."""
+    """Move messages to another queue, keeping their order.
+
+    The section [Move messages](#move-messages) explains each field.
+    """
     if count is None:
         if sequences is None:
             raise bad_request(

@@ -38,10 +38,9 @@ EXCHANGE_TYPES: Final = ("direct", "fanout", "headers", "topic")
 
 @route("GET /api/overview")
 async def show_overview(call: Call) -> Shown:
-    """Show the totals of the cluster.
+    """Show the totals of your virtual hosts.
 
-    This needs the tag `monitoring` or `administrator`. Other users get the totals of their own
-    virtual hosts.
+    If you have the tag `monitoring` or `administrator`, the totals cover the whole cluster.
     """
     config = call.parts.config
     shown: Shown = {

@@ -188,7 +188,7 @@ async def put_queue(
 ) -> Response:
     """Declare a queue. The queue is transient unless you set `"durable": true`.
 
-    If you set `"exclusive": true`, the call fails.
+    The field `exclusive` must be false or left out.
     """
     if exclusive:
         raise bad_request(

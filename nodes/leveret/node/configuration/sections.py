@@ -101,8 +101,8 @@ class NodeSection:
     )
     token_file: Path | None = FILE(
         None,
-        "File that contains the value for `token`. Only the file's owner may have permission to"
-        " read it. If `token` is set, the node ignores this file.",
+        "File that contains the value for `token`. The node refuses the file if anyone but its"
+        " owner can read it. If `token` is set, the node ignores the file.",
     )
     definitions: Path | None = FILE(
         None,
@@ -126,11 +126,13 @@ class NodeSection:
     )
     processes: int = PROCESSES(
         1,
-        "Number of processes that the node runs. The processes share the node's ports. Each process"
-        " is a separate member of the cluster. So if you lower the number, the node refuses to"
-        " start, and tells you what to do. `auto` starts one process per CPU, but never lowers the"
-        " number. These limits are divided among the processes: `node.memory_watermark`,"
-        " `limits.connections`, `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
+        "Number of processes that the node runs. The processes share the node's ports. Each"
+        " process is a member of the cluster and has its own data. To run fewer processes, first"
+        " remove the extra ones from the cluster. Otherwise, the node refuses to start, and tells"
+        " you what to do. `auto` starts one process per CPU. If the node had more processes"
+        " before, `auto` keeps them all. These limits are divided among the processes:"
+        " `node.memory_watermark`, `limits.connections`, `limits.unauthenticated` and"
+        " `limits.in_flight_bytes_total`.",
         within=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
@@ -138,7 +140,8 @@ class NodeSection:
         "Resident memory that this node may use. Give a size, or a fraction such as 0.6 or `60%`."
         " A fraction refers to the machine's memory. In a container, a fraction refers to the"
         " container's memory limit (cgroup). This setting works only on Linux.",
-        at_limit="Publishers on all nodes are blocked. Consumers keep running.",
+        at_limit="When the node reaches the watermark, publishers on all nodes are blocked."
+        " Consumers keep running.",
     )
     park_dead_letters: bool = BOOLEAN(
         False,
@@ -157,8 +160,8 @@ class NodeSection:
         8.0,
         "Time limit for shutting down after SIGTERM or Ctrl-C.",
         within=(0.1, 600),
-        at_limit="The process ends immediately with code 70. Confirmed messages are safe, because"
-        " they are already on disk.",
+        at_limit="When the time is up, the process ends immediately with code 70. Confirmed"
+        " messages are safe, because they are already on disk.",
     )
 
 
@@ -182,14 +185,16 @@ class AmqpSection:
     )
     tls_verify: str = TEXT(
         "none",
-        "Whether clients need a certificate. An authority in `tls_ca` must have signed it.",
+        "Says whether clients need a certificate. The node accepts a certificate only if it is"
+        " signed by an authority from the file `tls_ca`.",
         choices=("none", "optional", "required"),
     )
     tls_login_from: str = TEXT(
         "distinguished_name",
-        "Which part of a client's certificate contains the user's name. This setting applies to"
-        " clients that log in with the mechanism EXTERNAL. EXTERNAL is available if `tls_verify`"
-        " is `optional` or `required`. RabbitMQ calls this setting `ssl_cert_login_from`.",
+        "The node reads the user name from this part of a client's certificate. This setting"
+        " applies to clients that log in with the mechanism EXTERNAL. EXTERNAL is available if"
+        " `tls_verify` is `optional` or `required`. RabbitMQ calls this setting"
+        " `ssl_cert_login_from`.",
         choices=("distinguished_name", "common_name", "subject_alternative_name"),
     )
     tls_login_san_type: str = TEXT(
@@ -205,9 +210,9 @@ class AmqpSection:
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "The node tells clients that they can reach it at these addresses, without TLS. Set them if"
-        " clients can't use the addresses in `listen`. Examples are `0.0.0.0`, or a node in a"
-        " container or behind a load balancer.",
+        "The node announces these addresses to clients that don't use TLS. Set them if clients"
+        " can't connect to the addresses in `listen`. For example, the node may be in a container,"
+        " be behind a load balancer, or listen on `0.0.0.0`.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -218,9 +223,9 @@ class AmqpSection:
     )
     heartbeat_s: int = WHOLE_SECONDS(
         60,
-        "The heartbeat interval that the node proposes to clients. 0 means no heartbeats. If a"
-        " client is silent for twice this time, the node closes the connection. Unacknowledged"
-        " messages then return to their queues.",
+        "The node proposes this heartbeat interval to clients. If a client is silent for two"
+        " intervals, the node closes the connection. Unacknowledged messages then return to their"
+        " queues. A value of 0 turns heartbeats off.",
         within=(0, 65535),
     )
     frame_max: int = SIZE(
@@ -233,26 +238,25 @@ class AmqpSection:
         2047,
         "Number of channels that a connection can have open at the same time.",
         within=(1, 65535),
-        at_limit="If the client opens another channel, the connection is closed with 530"
-        " NOT_ALLOWED.",
+        at_limit="Opening more closes the connection with 530 NOT_ALLOWED.",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
         "Time limit for a client's login, measured from the moment when the client connects.",
         within=(0.1, 600),
-        at_limit="The connection is closed.",
+        at_limit="When the time is up, the node closes the connection.",
     )
     tls_handshake_timeout_s: float = SECONDS(
         5.0,
-        "How long the TLS handshake may take.",
+        "Time limit for the TLS handshake.",
         within=(0.1, 600),
-        at_limit="The connection is closed.",
+        at_limit="When the time is up, the node closes the connection.",
     )
     max_message_size_bytes: int = SIZE(
         128 * MIB,
         "Largest message body that the node accepts.",
         within=(1, 128 * MIB),
-        at_limit="The channel is closed with 406 PRECONDITION_FAILED.",
+        at_limit="A larger body closes the channel with 406 PRECONDITION_FAILED.",
     )
     backlog: int = INTEGER(
         1024,
@@ -262,13 +266,13 @@ class AmqpSection:
     )
     server_product: str = TEXT(
         "RabbitMQ",
-        "The product name that the node reports to clients in the server property `product`. Some"
-        " libraries depend on this name. For example, Celery sets its prefetch limit differently"
-        " for RabbitMQ. The property `broker` always contains `Leveret`.",
+        "The node introduces itself to clients by this name, in the server property `product`."
+        " Some libraries depend on this name. For example, Celery sets its prefetch limit"
+        " differently for RabbitMQ. The property `broker` always contains `Leveret`.",
     )
     server_version: str = TEXT(
         "3.13.7",
-        "The RabbitMQ version that the node reports to clients in the server property `version`.",
+        "The node reports this RabbitMQ version to clients, in the server property `version`.",
     )
 
 
@@ -288,10 +292,10 @@ class MqttSection:
     )
     session_expiry_max_s: int = WHOLE_SECONDS(
         86400,
-        "How long the node keeps an MQTT session after the client disconnects. Only MQTT 5 clients"
-        " can ask for a shorter time. The value must be the same on all nodes.",
+        "The node keeps an MQTT session for this long after the client disconnects. Use the same"
+        " value on all nodes. Only MQTT 5 clients can ask for a shorter time.",
         within=(1, 31_536_000),
-        at_limit="The session is deleted with its messages and subscriptions.",
+        at_limit="When the time is up, the session is deleted with its messages and subscriptions.",
     )
 
 
@@ -318,13 +322,15 @@ class StreamSection:
 
     listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol without TLS, usually port 5552. If the node has several"
-        " processes, each gets its own port: 5552, 5553, and so on.",
+        "Addresses for the stream protocol without TLS, usually port 5552. If you run several"
+        " processes (`node.processes`), each gets its own port: 5552, 5553, and so on.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set in"
-        " `[amqp]`. Further processes of the node get lower ports: 5550, 5549, and so on.",
+        "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set"
+        " in `[amqp]`. If you run several processes (`node.processes`), each gets its own port."
+        " These ports count down (5551, 5550, and so on), so that they don't collide with the"
+        " ports in `listen`.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
@@ -365,9 +371,9 @@ class ProcessorsSection:
         (),
         "Hosts that processors can send web requests to. You can list host names, patterns such as"
         " `*.example.com`, IP addresses and networks. Without a port, an entry allows ports 80 and"
-        " 443. If a host has a private IP address, you must list the address itself. If a processor"
-        " needs a host that isn't listed, it pauses until you add the host. The value must be the"
-        " same on all nodes.",
+        " 443. If a host has a private IP address, you must list the address itself. A processor"
+        " that needs an unlisted host pauses until you add the host. The list must be the same on"
+        " all nodes.",
     )
 
 
@@ -422,7 +428,7 @@ class StorageSection:
         "Size of each data file. The node frees disk space by deleting a whole file, never a part"
         " of one.",
         within=(64 * KIB, GIB),
-        at_limit="The node starts the next file.",
+        at_limit="When a file is full, the node starts the next one.",
     )
     cache_bytes: int = SIZE(
         64 * MIB,
@@ -435,15 +441,16 @@ class StorageSection:
         50_000_000,
         "Disk space that must stay free.",
         within=(0, None),
-        at_limit="Publishers on all nodes are blocked. Consumers keep running.",
+        at_limit="If less is free, publishers on all nodes are blocked. Consumers keep running.",
     )
     reserve_bytes: int = SIZE(
         64 * MIB,
-        "Disk space that the node sets aside in case the disk fills up. The node then uses this"
-        " reserve to store acknowledgements, so that consumers can still empty the queues. It also"
-        " stores messages there that were already on their way. A value of 0 means no reserve.",
+        "The node sets aside this much disk space as a reserve (0 for none). When the disk is"
+        " full, the node uses the reserve to store acknowledgements, so consumers can still empty"
+        " the queues. The reserve also takes messages that publishers have already sent.",
         within=(0, GIB),
-        at_limit="The node stores nothing until the disk has space again.",
+        at_limit="Once the reserve is used up, the node stores nothing until the disk has space"
+        " again.",
     )
     durability: str = TEXT(
         "synced",
@@ -473,10 +480,10 @@ class ConsensusSection:
     )
     copies: int = INTEGER(
         3,
-        "Number of replicas of each queue. Each replica is on a different node, so a small cluster"
-        " may have fewer replicas. Definitions, such as users and exchanges, are a special case. If"
-        " the cluster has five or more nodes, at least five vote on each change to them. The value"
-        " must be the same on all nodes.",
+        "Number of replicas of each queue. Use the same number on all nodes. Each replica is on a"
+        " different node, so a small cluster may have fewer replicas. In a cluster of five or more"
+        " nodes, definitions such as users and exchanges always have at least five voting"
+        " replicas.",
         within=(1, 7),
     )
     replace_after_s: float = SECONDS(
@@ -487,11 +494,12 @@ class ConsensusSection:
     )
     move_bytes_per_s: int = SIZE(
         32 * MIB,
-        "How many bytes per second a node may send to build new replicas on other nodes. This limit"
-        " leaves capacity for clients. It doesn't apply to newly published messages, or to a node"
-        " that catches up after a restart. A value of 0 means no limit.",
+        "A node sends at most this many bytes per second to build new replicas on other nodes. A"
+        " value of 0 means no limit. The limit doesn't apply to newly published messages, or to a"
+        " node that catches up after a restart.",
         within=(0, None),
-        at_limit="The copying takes longer.",
+        at_limit="A lower value leaves more capacity for clients, but new replicas take longer to"
+        " build.",
     )
     heartbeat_s: float = SECONDS(
         0.1,
@@ -514,19 +522,20 @@ class ConsensusSection:
         1.0,
         "How long a leader waits for a majority of its Raft group to answer.",
         within=(0.05, 120),
-        at_limit="The leader steps down. Publishers get no confirms until a majority is back.",
+        at_limit="When the time is up, the leader steps down. Publishers get no confirms until a"
+        " majority is back.",
     )
     snapshot_entries: int = INTEGER(
         20_000,
         "A Raft group saves a snapshot of its state after this many new log entries.",
         within=(100, None),
-        at_limit="The node saves a new snapshot and removes the older log entries.",
+        at_limit="The node then removes the older log entries.",
     )
     snapshot_bytes: int = SIZE(
         128 * MIB,
         "A Raft group saves a snapshot of its state after its log has grown by this size.",
         within=(MIB, None),
-        at_limit="The node saves a new snapshot and removes the older log entries.",
+        at_limit="The node then removes the older log entries.",
     )
 
 
@@ -539,15 +548,15 @@ class LimitsSection:
         "Maximum number of client connections. Each connection needs a file descriptor, so the"
         " system's limit on open files also applies.",
         within=(1, 1_000_000),
-        at_limit="A further connection is closed immediately, with a warning in the log.",
+        at_limit="At the limit, the node closes each new connection immediately, and logs a"
+        " warning.",
     )
     unauthenticated: int = INTEGER(
         1_000,
-        "Maximum number of connections that haven't logged in yet. The limit covers all client"
-        " ports together.",
+        "Maximum number of connections that haven't logged in yet, on all client ports together.",
         within=(1, 1_000_000),
-        at_limit="For each new connection, the node closes the oldest one that hasn't logged in."
-        " Clients that have logged in aren't affected.",
+        at_limit="At the limit, the node closes the oldest of these connections to make room for a"
+        " new one. Clients that have logged in aren't affected.",
     )
     refused_login_delay_s: float = SECONDS(
         1.0,
@@ -557,12 +566,13 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Limit for messages that a connection has sent but the cluster hasn't stored yet. The"
-        " connection's uncommitted transactions have a separate limit of the same size. If they"
-        " grow too large, the node closes the channel.",
+        "Maximum size of a connection's messages in flight. A message is in flight until the"
+        " cluster has stored it.",
         within=(64 * KIB, GIB),
-        at_limit="The node stops reading from the connection until the cluster has stored some of"
-        " these messages. Nothing is lost.",
+        at_limit="At the limit, the node stops reading from the connection until some of the"
+        " messages are stored. Nothing is lost. Uncommitted transactions are counted separately."
+        " If a connection's transactions hold more than this many bytes, the node closes the"
+        " channel.",
     )
     consumer_timeout_s: float = SECONDS(
         0.0,
@@ -570,16 +580,16 @@ class LimitsSection:
         " override this value, use a policy, or set the argument `x-consumer-timeout` on a consumer"
         " or queue.",
         within=(0, 1e6),
-        at_limit="The message returns to its queue, and the consumer is cancelled.",
+        at_limit="A slower consumer is cancelled, and the message returns to its queue.",
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
-        "Like `in_flight_bytes`, but for all connections of this node together. Messages that are"
-        " still arriving have a separate limit of the same size. Above that limit, the node"
-        " receives only one message at a time.",
+        "Like `in_flight_bytes`, but for all connections of this node together.",
         within=(MIB, 64 * GIB),
-        at_limit="The node stops reading from publishers until the total has fallen to three"
-        " quarters of the limit. Consumers keep running.",
+        at_limit="At the limit, the node stops reading from publishers until a quarter of this"
+        " space is free again. Consumers keep running. Partly received messages are counted"
+        " separately. If they add up to this many bytes, the node receives only one message at a"
+        " time.",
     )
 
 
@@ -589,11 +599,11 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Memory for the events that record what happens to tasks, dead letters and traced"
-        " messages. This memory also holds a back-up of one other node's events, in case that node"
-        " fails. A value of 0 turns recording off.",
+        "The node uses this much memory to record events about tasks, dead letters and traced"
+        " messages. A value of 0 turns recording off. In a cluster, each node also uses this"
+        " memory to back up a second node's events, in case that node fails.",
         within=(0, 4 * GIB),
-        at_limit="The oldest events are dropped.",
+        at_limit="When the memory is full, the oldest events are dropped.",
     )
     otlp_url: str = URL(
         "",

@@ -167,7 +167,7 @@ async def set_policy(
     *,
     is_operator: bool = False,
 ) -> Outcome:
-    """Set a policy for queues and exchanges that match PATTERN.
+    """Set a policy for the queues and exchanges whose names match a pattern.
 
     PATTERN is a regular expression. It matches anywhere in a name, unless it contains ^ and $.
     DEFINITION is a JSON object with settings such as max-length, message-ttl, dead-letter-

@@ -39,7 +39,7 @@ class TopicPermissionSeen(msgspec.Struct, frozen=True, kw_only=True):
 async def set_topic_permissions(
     parts: NodeParts, user: str, vhost: VirtualHost, exchange: str, write: str, read: str
 ) -> Outcome:
-    """Limit the routing keys that USER may use on the topic exchange EXCHANGE.
+    """Limit the routing keys that USER may use on a topic exchange.
 
     WRITE is for publishing, and READ for bindings. Both are regular expressions, in which
     {username} and {vhost} stand for the user and the virtual host. USER also needs normal
@@ -98,7 +98,7 @@ async def clear_topic_permissions(
 async def list_topic_permissions(
     parts: NodeParts, vhost: Where = None
 ) -> list[TopicPermissionSeen]:
-    """List the topic permissions in a virtual host.
+    """List the users' topic permissions.
 
     Examples:
       leveret ctl list_topic_permissions -p shop

@@ -264,7 +264,7 @@ async def clear_permissions(parts: NodeParts, user: str, vhost: VirtualHost) -> 
     columns=("user", "configure", "write", "read"),
 )
 async def list_permissions(parts: NodeParts, vhost: Where = None) -> list[PermissionSeen]:
-    """List the permissions in a virtual host.
+    """List the users' permissions.
 
     Examples:
       leveret ctl list_permissions -p shop

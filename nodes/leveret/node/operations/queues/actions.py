@@ -171,10 +171,9 @@ def _check_count(sequences: Sequence[int]) -> None:
 
 @operation(right=OnQueues(queue="read"), http="GET /api/queues/{vhost}/{queue}/origins")
 async def list_origins(parts: NodeParts, vhost: str, queue: str, after: int = 0) -> OriginsSeen:
-    """Show where up to 1,000 dead letters came from. `after` is the last sequence number to skip.
-
-    To continue, set `after` to the value of `last` in the reply.
-    """
+    """Show where up to 1,000 dead letters came from.
+    To see the next ones, set the parameter `after` to the value of `last` in the response.
+    """  # noqa: D205 - the reference shows only the first paragraph
     found = await find_queue(parts, vhost, queue)
     return await ask_leader(parts, found, list_origins_here, after=after)
 

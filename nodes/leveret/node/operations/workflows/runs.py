@@ -113,7 +113,7 @@ async def list_runs(
     text: Annotated[str, Option("Only runs whose ID contains this text.")] = "",
     count: Annotated[int, Option("How many runs to list; 0 lists all.")] = REASONS_MAX,
 ) -> list[RunListed]:
-    """List the runs of all workflows or only of WORKFLOW, newest first.
+    """List the runs of all workflows or of one workflow, newest first.
 
     A run that is paused or has failed comes with the reason. Open runs are running or paused.
 

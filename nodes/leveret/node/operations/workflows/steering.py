@@ -67,7 +67,7 @@ async def signal_run(
     name: str,
     payload: Json = None,
 ) -> Sent:
-    """Send the signal NAME to a run. PAYLOAD is a JSON value, by default `true`.
+    """Send a signal to a run. The payload is a JSON value, by default `true`.
 
     Examples:
       leveret ctl signal_run shop.order order-7 approved
@@ -87,7 +87,7 @@ async def update_run(
     name: str,
     payload: Json = None,
 ) -> Answer:
-    """Send the signal NAME to a run, and wait for the run to answer. PAYLOAD is JSON.
+    """Send an update to a run, and wait for the answer. The payload is a JSON value.
 
     Examples:
       leveret ctl update_run shop.cart cart-7 add '"hay"'
@@ -105,7 +105,7 @@ async def query_run(
     name: str,
     args: Json = None,
 ) -> Answer:
-    """Send the query NAME to a run, and show the result. ARGS is a JSON list.
+    """Send a query to a run, and show the result. The arguments are a JSON list.
 
     Examples:
       leveret ctl query_run shop.cart cart-7 contents
@@ -139,7 +139,7 @@ async def retry_run(
     run: str,
     step: Annotated[str | None, Word()] = None,
 ) -> Retried:
-    """Retry a failed or paused run, starting at STEP.
+    """Retry a failed or paused run, starting at the step that you choose.
 
     The default is the last step that failed. The run does this step and all later ones again,
     with new idempotency keys.
