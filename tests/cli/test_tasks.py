@@ -129,11 +129,11 @@ def test_nobody_answers_where_no_worker_is(farm):
         ),
         (["multi", "start"], "give either a list of worker names"),
         (["result", "-A", "farm", "nothing"], "nothing is known about task nothing"),
-        (["worker", "-A", "farm", "--autoscale", "ten"], "autoscale cannot be ten,1: write"),
+        (["worker", "-A", "farm", "--autoscale", "ten"], "autoscale cannot be ten,1. Write"),
         (["control", "-A", "farm", "revoke_by_stamped_headers", "hare"], "NAME=VALUE"),
         (
             ["control", "-A", "farm", "pool_grow", "ten"],
-            "pool_grow N: N must be a number, not 'ten'",
+            "N must be a number, not 'ten'. The usage is: pool_grow N",
         ),
         (["call", "-A", " farm ", "farm.add", "--priority", "999"], "a number from 0 to 255"),
         (["worker", "-A", "farm", "-c", "0"], "0 is not in the range"),
