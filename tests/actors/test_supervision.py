@@ -304,7 +304,7 @@ async def test_a_stopping_supervisor_spawns_nobody(lines: list[str]) -> None:
     async with supervise() as supervisor:
         supervisor.spawn(Parent, "parent").tell("a")
 
-    assert refused == ["child cannot start, because the node is stopping"]
+    assert refused == ["the internal task child cannot start, because the node is stopping"]
 
 
 async def test_an_actor_that_is_closed_ends_alone_and_tells_who_waits(lines: list[str]) -> None:
