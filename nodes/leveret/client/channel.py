@@ -227,8 +227,7 @@ class Channel(Declarations):
         """
         if not self._confirms:
             raise Misuse(
-                "publish_all needs a channel with confirms. Open one with "
-                "connection.channel(confirms=True)"
+                "publish_all needs a channel with confirms: create it with connection.channel()"
             )
         if self._connection._core.blocked is not None:
             await self._connection._until_unblocked()
@@ -292,8 +291,7 @@ class Channel(Declarations):
         """
         if not self._confirms:
             raise Misuse(
-                "a publisher needs a channel with confirms. Open the channel with "
-                "connection.channel(confirms=True)"
+                "a publisher needs a channel with confirms: create it with connection.channel()"
             )
         return Publisher(
             self,

@@ -63,9 +63,7 @@ def stamps_of(written: Any) -> dict[str, Any]:
             raise ImproperlyConfigured(f"a stamp must be written as NAME=VALUE, not {one!r}")
         found.setdefault(name.strip(), []).append(value.strip())
     if not found:
-        raise ImproperlyConfigured(
-            "no stamps were given. Pass at least one stamped header as NAME=VALUE"
-        )
+        raise ImproperlyConfigured("no stamps were given: write NAME=VALUE")
     return found
 
 

@@ -162,8 +162,7 @@ class Channel(Declarations):
         """
         if not self._core.confirms:
             raise Misuse(
-                "publish_soon needs a channel with confirms. Open one with "
-                "connection.channel(confirms=True)"
+                "publish_soon needs a channel with confirms: create it with connection.channel()"
             )
         octets = octets_of(body)
         header = template_of(properties).encode(len(octets))
@@ -225,8 +224,7 @@ class Channel(Declarations):
         """
         if not self._core.confirms:
             raise Misuse(
-                "a publisher needs a channel with confirms. Open the channel with "
-                "connection.channel(confirms=True)"
+                "a publisher needs a channel with confirms: create it with connection.channel()"
             )
         return Publisher(
             self,
