@@ -234,7 +234,7 @@ class AsyncResult(ResultBase, Generic[T]):
             return cast("T", None)
         self._check_comes()
         replies = self.app.replies
-        if not replies.meta(self.id).is_ready and (
+        if not replies.has_ended(self.id) and (
             self.id[-12:] != process_mark() or replies.may_have_missed(self.id)
         ):
             return await in_thread(self.get)

@@ -75,7 +75,7 @@ class Producer(Caller):
         return tables if tables.are_installed() else None
 
     def look_up(self, task_id: str, timeout: float | None = None) -> Meta:
-        if (tables := self.tables) and not self.replies.meta(task_id).is_ready:
+        if (tables := self.tables) and not self.replies.has_ended(task_id):
             found: Meta | None = tables.ended(self.conf, task_id)
             if found is not None and timeout is None:
                 return found  # not kept here, because somebody may edit or delete the row
@@ -133,11 +133,8 @@ class Producer(Caller):
             task.options.setdefault("reply_to", reply_to)
         result = freeze_one(task, self)
         plan_one(batch, task, self)
-        return (
-            result,
-            batch,
-            unique.key_of(self, batch, task) if unique.is_wanted(self, task) else None,
-        )
+        key = unique.key_of(self, batch, task) if unique.is_wanted(self, task) else None
+        return result, batch, key
 
     def _family(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
         """What a call has of the task that makes it."""
