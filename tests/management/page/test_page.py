@@ -477,12 +477,12 @@ async def test_charts_of_a_queue_begin_before_its_page_was_opened(driver) -> Non
     # At the first look, the page adds one sample of its own to what the queue's leader remembers.
     columns = """
         const done = arguments[0];
-        import('./live.js').then(({ remember }) => done(remember('backlog /%2F/work', [4, 0])));
+        import('./live.js').then(({ remember }) => done(remember('backlog /%2F/orders', [4, 0])));
     """
 
     remembered = """
         const done = arguments[0];
-        fetch('api/queues/%2F/work/history').then((answer) => answer.json())
+        fetch('api/queues/%2F/orders/history').then((answer) => answer.json())
             .then((past) => done(past.times_ms));
     """
 
@@ -490,7 +490,7 @@ async def test_charts_of_a_queue_begin_before_its_page_was_opened(driver) -> Non
         visitor.log_in()
         visitor.see("no alarms")
         first_ms, *_ = visitor.until(lambda: driver.execute_async_script(remembered), "a history")
-        visitor.go("/queues/%2F/work")
+        visitor.go("/queues/%2F/orders")
         visitor.see("ready 3")
         times, ready, _ = driver.execute_async_script(columns)
         assert (first_ms // 1000, 3) == (times[0], ready[0])
@@ -500,9 +500,9 @@ async def test_charts_of_a_queue_begin_before_its_page_was_opened(driver) -> Non
         connect(here.broker.url) as connection,
         connection.channel() as channel,
     ):
-        await channel.declare_queue("work")
+        await channel.declare_queue("orders")
         for _ in range(3):
-            await channel.publish(b"", "work")
+            await channel.publish(b"", "orders")
         await here.does(steps)
 
 
