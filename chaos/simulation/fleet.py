@@ -43,7 +43,7 @@ class Job:
 
     @property
     def plan(self) -> Plan:
-        """What the seed means."""
+        """The nodes, load and faults that are drawn from the seed."""
         drawn = plan(self.seed, kinds=self.kinds, nodes=self.nodes)
         return replace(drawn, has_amqp10=self.simulator == "amqp10")
 

@@ -1,4 +1,4 @@
-"""What monitors, tracers and other packages for Celery need, beyond calling tasks."""
+"""Monitors, tracers and other packages for Celery find the interfaces that they need."""
 
 import threading
 from contextlib import ExitStack

@@ -91,12 +91,12 @@ class Catalog:
     def _answer(
         self, command: Command[E], done: Callable[[Done[E] | Refusal], None], reply: object
     ) -> None:
-        # The group may answer before it tells that the batch was applied. Who submitted must
-        # find routers and caches up to date, so the news goes out first.
+        # The group may answer before it reports the applied batch. The submitter must find
+        # routers and caches up to date, so the listeners are notified first.
         self._tell_listeners()
         if isinstance(reply, Unknown):
-            # Carried out while this node was away. All commands may be repeated: the second
-            # time they change nothing, and say what is there.
+            # The command was applied while this node was away. Repeating a command is safe: it
+            # changes nothing, and returns the current state.
             self.submit(command, done)
         else:
             done(cast("Done[E] | Refusal", reply))

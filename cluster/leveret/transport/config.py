@@ -82,7 +82,7 @@ class TransportConfig:
     """
 
     receive_bytes: int = 256 * KIB
-    """What one `recv` takes: some hundred small messages or four bodies of 64 KiB.
+    """The size of one `recv`: a few hundred small messages, or four bodies of 64 KiB.
 
     After a `recv` that got this much, the next one takes up to four times as much.
     """

@@ -34,7 +34,7 @@ _APPLICATION: Final = 0x74
 
 
 class Request(NamedTuple):
-    """What a client asks for."""
+    """A client's request to the management node."""
 
     method: str
     path: str

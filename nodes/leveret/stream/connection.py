@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 TURN_BYTES: Final = 256 * 1024
 """What a connection delivers before other actors have their turn."""
 READ_BYTES_MAX: Final = 512 * 1024
-"""What a connection reads at once. More wouldn't fit into the processor's cache."""
+"""A connection reads at most this much at once. More wouldn't fit into the processor's cache."""
 UPDATE_WITHIN_S: Final = 60.0
 """How long a client may take to answer a consumer update. Its group waits meanwhile."""
 NEVER: Final = (SEQUENCE, 1 << 62)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class _Entity:
-    """What queues and exchanges have in common: they work through a channel of `kombu`."""
+    """The base class of queues and exchanges, which work through a channel of `kombu`."""
 
     channel: Any = None
 

@@ -1,4 +1,4 @@
-"""What the start and the end of a run cost, in round trips and messages."""
+"""Starting and ending a run takes only a few round trips and messages."""
 
 from collections import Counter
 

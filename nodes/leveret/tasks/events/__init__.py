@@ -125,7 +125,7 @@ class Task:
     eta: str | None = None
     expires: str | None = None
     hostname: str | None = None
-    """Who sent the latest event."""
+    """The sender of the latest event."""
     exchange: str | None = None
     routing_key: str | None = None
     sent: float | None = None
@@ -451,7 +451,7 @@ class Events:
 
     @property
     def Dispatcher(self) -> Callable[..., EventDispatcher]:  # noqa: N802 - Celery's name
-        """What sends your own events."""
+        """The class that sends your own events."""
         return partial(EventDispatcher, app=self.app)
 
     def default_dispatcher(self, hostname: str | None = None, **options: Any) -> EventDispatcher:

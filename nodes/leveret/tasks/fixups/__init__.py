@@ -1,1 +1,1 @@
-"""What programs import from `celery.fixups`."""
+"""The names that programs import from `celery.fixups`."""

@@ -278,9 +278,8 @@ class Activation:
         try:
             await channel.bind_queue(self._run, records.listing(name, state))
         finally:
-            channel.forget_queue(
-                self._run
-            )  # or the client would bind it again after each reconnect
+            # Otherwise the client would bind the queue again after each reconnect.
+            channel.forget_queue(self._run)
 
     async def _pause(self, error: BaseException) -> list[Delivered]:
         """Record why the run can't continue, and try again later, when the code may be fixed."""
