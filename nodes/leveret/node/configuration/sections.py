@@ -223,7 +223,7 @@ class AmqpSection:
     )
     heartbeat_s: int = WHOLE_SECONDS(
         60,
-        "The node proposes this heartbeat interval to clients. If a client is silent for two"
+        "The heartbeat interval that the node proposes to clients. If a client is silent for two"
         " intervals, the node closes the connection. Unacknowledged messages then return to their"
         " queues. A value of 0 turns heartbeats off.",
         within=(0, 65535),
