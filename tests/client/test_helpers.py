@@ -179,7 +179,7 @@ async def test_the_log_says_why_a_message_was_not_handled(
     assert record.getMessage().startswith(
         "could not process a message from the queue 'q' (attempt 1): TypeError"
     )
-    assert "write the handler with async def" in record.getMessage()
+    assert "Write the handler with async def" in record.getMessage()
 
 
 async def test_a_failed_message_comes_again_later_and_others_are_not_held_up(

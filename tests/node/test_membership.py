@@ -157,9 +157,9 @@ async def test_of_fixed_members_the_lowest_may_found(tmp_path: Path) -> None:
     [
         (
             {"node_id": "2"},
-            r"node\.id is 2 \(flag --set\), but the data folder .* belongs to node 1",
+            r"the data folder .* belongs to node 1 .* But node\.id is 2 \(flag --set\)",
         ),
-        ({"node_cluster_name": "hares"}, r"node\.cluster_name is hares .* cluster 'leveret'"),
+        ({"node_cluster_name": "hares"}, r"cluster 'leveret'.* node\.cluster_name is hares"),
     ],
 )
 async def test_a_folder_of_another_node_is_not_used(

@@ -245,7 +245,7 @@ def test_schedules_travel():
         begin = datetime(2030, 1, 1, tzinfo=UTC)
         assert ticks(one, begin, 3) == ticks(found, begin, 3)
 
-    with pytest.raises(ImproperlyConfigured, match="cannot be sent to the scheduler"):
+    with pytest.raises(ImproperlyConfigured, match="cannot add the schedule"):
         to_wire(type("Own", (BaseSchedule,), {})())
 
 

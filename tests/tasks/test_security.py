@@ -189,7 +189,7 @@ def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
         ({"security_certificate": "ann.key"}, "is not a certificate in PEM"),
         ({"security_cert_store": "*.key"}, "there is no certificate in"),
         ({"security_cert_store": "old/store"}, "has expired"),
-        ({"result_serializer": "json"}, "Set result_serializer='auth'"),
+        ({"result_serializer": "json"}, "set result_serializer='auth'"),
         ({"security_digest": "sha"}, "a name such as 'sha256', not 'sha'"),
     ],
 )

@@ -212,7 +212,7 @@ async def test_no_more_than_four_join_at_once(
             for number in range(2, 6):
                 waiting.start_soon(wait, number)
             await wait_all_tasks_blocked()
-            with pytest.raises(Refused, match="joining through is already admitting 4"):
+            with pytest.raises(Refused, match="you contacted is busy admitting 4"):
                 await newcomer(at, tmp_path, listen_on=Address("127.0.0.1", 30009))
         cluster.is_stuck = False
         await newcomer(at, tmp_path)

@@ -210,7 +210,7 @@ def test_a_certificate_is_checked_by_whose_key_it_is_for(tmp_path: Path) -> None
         given = {"authority": pem, "cluster": "hares", "node": TWO} | wrong
         with pytest.raises(ValueError, match=reason):
             key.check(certificate, **given)  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="another key"):
+    with pytest.raises(ValueError, match="does not match this node's private key"):
         NodeKey.create().check(certificate, authority=pem, cluster="hares", node=TWO)
 
 

@@ -351,7 +351,7 @@ def _entries(value: object) -> tuple[tuple[int, bytes], ...]:
     for entry in value:
         if type(entry) is not tuple or len(entry) != 2:
             raise BadMessage(
-                "a log entry in a Raft message does not consist of a term and a command"
+                "a log entry in a Raft message is malformed: expected a term and a command"
             )
         term, command = entry
         if type(term) is not int or not 0 <= term <= INDEX_MAX:
@@ -412,7 +412,7 @@ def _check(message: Message) -> None:
                 )
         case EntriesPart(entries):
             if not all(is_entry(command) for _, _, command in entries):
-                raise BadMessage("a log entry in a Raft message does not have Leveret's format")
+                raise BadMessage("a log entry in a Raft message has a malformed command")
         case Leads(configuration=configuration):
             decode_configuration(configuration)
 

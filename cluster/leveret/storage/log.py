@@ -177,9 +177,8 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                f"the Raft log has saved term {self.term} and the vote {self.voted_for}. It "
-                f"cannot change them to term {term} and the vote {voted_for}, because a term "
-                "never decreases and a vote is final"
+                f"cannot save term {term} (vote: {voted_for}). A term never decreases, and a vote "
+                f"is final. The Raft log already has term {self.term} (vote: {self.voted_for})"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1
@@ -230,11 +229,12 @@ class GroupLog:
             LogViolation: the new log has gaps or ends before the commit index.
         """
         base = entries[0][1] if entries else 1
-        if base + len(entries) - 1 < self.commit_index:
+        last_index = base + len(entries) - 1
+        if last_index < self.commit_index:
             raise self._violation(
-                "the new log would lose committed entries: it ends at entry "
-                f"{base + len(entries) - 1}, but the entries up to {self.commit_index} are "
-                "committed"
+                "cannot replace the Raft log, because committed entries would be lost. Entries up "
+                f"to {self.commit_index} are committed, but the replacement ends at entry "
+                f"{last_index}"
             )
         self._forget_from(min(base, self.commit_index + 1))
         self.table.merge(row for index, row in self.fetched.items() if index < base)
@@ -277,9 +277,10 @@ class GroupLog:
         """
         if index in self:
             if self.table.find(index) >= 0 and self.term_at(index) != term:
+                saved_term = self.term_at(index)
                 raise self._violation(
-                    f"entry {index} of the log has term {self.term_at(index)}, but the same "
-                    f"entry was received with term {term}"
+                    f"received entry {index} with term {term}, but the log already has that entry "
+                    f"with term {saved_term}"
                 )
             if self.commit_index < index <= self.last_index:
                 self.commit_index = index
@@ -449,7 +450,8 @@ class GroupLog:
             )
         if term > _TERM_MAX or len(command) > PAYLOAD_BYTES_MAX:
             raise self._violation(
-                f"cannot append entry {index}, because this index is too high for the journal"
+                f"cannot append entry {index}, because its term or its size exceeds the journal's "
+                "limit"
             )
         record = new_record((Kind.ENTRY, self.number, index, term, command))
         if self.fetched:

@@ -150,8 +150,8 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
             raise CorruptJournal(
                 reader.name,
                 0,
-                "this journal file contains no valid record. Only the newest file may be empty, "
-                "and this is an older one",
+                "this journal file is empty or damaged: it contains no valid record. That is "
+                "normal only for the newest file, but a newer file exists",
             )
         disk.remove(reader.name)
     return None
@@ -195,8 +195,8 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            "the file is damaged here. This is not an interrupted write, because the file had "
-            f"been synced to disk up to offset {size}",
+            "the file is damaged at this offset. An interrupted write cannot be the cause, "
+            f"because everything up to offset {size} was already safely on disk",
         )
 
 

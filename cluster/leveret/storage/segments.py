@@ -216,7 +216,8 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        "the file is damaged here. This is not an interrupted write, because the "
-                        f"file had been synced to disk up to offset {durable}",
+                        "the file is damaged at this offset. An interrupted write cannot be the "
+                        f"cause, because everything up to offset {durable} was already safely on "
+                        "disk",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

@@ -102,7 +102,7 @@ class Snapshots:
             what = f"is damaged ({', '.join(damaged)})" if damaged else "is missing"
             raise CorruptSnapshot(
                 f"the snapshot of Raft group {group} {what}. The node needs it, because the "
-                f"group's log begins only at entry {log_first_index}"
+                f"group's log has no entries before entry {log_first_index}"
             )
         return None
 

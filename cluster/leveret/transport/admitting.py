@@ -135,8 +135,8 @@ class Admitter:
             )
         if self._joining >= self._config.joins_max:
             raise Refused(
-                f"the node that you are joining through is already admitting {self._joining} "
-                "other nodes; try again in a moment"
+                f"the node that you contacted is busy admitting {self._joining} other nodes; try "
+                "again in a moment"
             )
         self._joining += 1
         try:
@@ -210,7 +210,8 @@ class Admitter:
             ) from error
         if not proves(answer, proofs.reached()):
             raise Refused(
-                f"the new node gave the address {at}, but another program answers there; {ADVICE}"
+                f"the cluster tried to reach the new node at {at}, but another program answers "
+                f"there; {ADVICE}"
             )
 
     async def _read_reached(self, probe: Wire) -> object:

@@ -122,7 +122,7 @@ def decode_body(body: bytes | bytearray | memoryview) -> Message:
             f"a frame is not valid MessagePack: {error or type(error).__name__}"
         ) from error
     if type(message) is not tuple or len(message) != 2 or type(message[0]) is not str:
-        raise EnvelopeError("a frame does not consist of a channel and a payload")
+        raise EnvelopeError("a frame is malformed: expected a channel and a payload")
     return cast("Message", message)
 
 
@@ -223,7 +223,8 @@ class Decoder:
             self._streams_bytes -= len(stream)
             messages.append(decode_body(stream))
         elif self._streams_bytes + _STREAM_BYTES * len(self._streams) > self._unfinished_max_bytes:
+            unfinished = len(self._streams)
             raise EnvelopeError(
-                f"another node has begun {len(self._streams)} messages without finishing them. "
-                f"Together, they exceed the limit of {self._unfinished_max_bytes} bytes"
+                f"another node has sent only parts of {unfinished} messages. Together, "
+                f"these unfinished messages exceed the limit of {self._unfinished_max_bytes} bytes"
             )

@@ -146,9 +146,9 @@ class Party:
             )
         if they.restored != me.restored:
             raise Refused(
-                f"nodes {they.node} and {me.node} belong to different clusters, although both "
-                f"clusters are called {me.cluster!r}. One cluster was restored from a back-up, "
-                "which makes it a new cluster"
+                f"nodes {they.node} and {me.node} belong to different clusters with the same "
+                f"name, {me.cluster!r}. One of the two was restored from a back-up, and restoring "
+                "always creates a new cluster"
             )
         if wire.is_tls and wire.certified is None:
             raise Refused(
@@ -157,8 +157,8 @@ class Party:
             )
         if wire.is_tls and wire.certified != (they.cluster, they.node):
             raise Refused(
-                f"node {they.node} presented the certificate of another node or cluster; it needs "
-                f"a certificate that was issued for node {they.node} of {they.cluster!r}"
+                f"node {they.node} presented the certificate of another node or cluster. Give it "
+                f"its own certificate for the cluster {they.cluster!r}"
             )
         if they.node == me.node:
             raise Refused(f"two nodes have the id {me.node}; give each node its own node.id")

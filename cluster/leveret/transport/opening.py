@@ -87,8 +87,8 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         )
     if header == AMQP:
         raise Refused(
-            "wrong port: one side is a node, but the other side speaks AMQP. Nodes and clients "
-            "use separate ports. The default port for nodes is 25672"
+            "wrong port: a connection between nodes was mixed up with an AMQP connection. Nodes "
+            "and clients use separate ports. The default port for nodes is 25672"
         )
     if not wire.is_tls and header[:2] == TLS_ALERT:
         raise SpeaksTls("the other node accepts only TLS connections")

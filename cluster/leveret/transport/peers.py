@@ -381,8 +381,8 @@ class Peers:
         if self._notices.is_news("strangers", "too many"):
             count = len(self._strangers)
             log.warning(
-                "the port for other nodes has too many connections that have not logged in. This "
-                "node closes the oldest one",
+                "too many connections are waiting to log in on the port for other nodes. This "
+                "node closes the oldest of these connections",
                 extra={"count": count},
             )
         until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
@@ -424,8 +424,8 @@ class Peers:
         they, old = hello.identity, self._links.get(hello.identity.node)
         if they.node < self._me.node:
             raise Refused(
-                f"node {they.node} must not open a connection to node {self._me.node}. Between "
-                "two nodes, the one with the higher id always opens the connection"
+                f"node {they.node} must not open a connection to node {self._me.node}. Only the "
+                "node with the higher id may open the connection"
             )
         if old is None or old.failure is not None:
             return
@@ -495,8 +495,8 @@ class Peers:
         if not is_loopback(wire.remote.host):
             raise TransportError(
                 f"refused a connection with {wire.remote.host}, because connections between "
-                "machines need TLS. To use TLS, give this node the cluster's certificate (ca.pem, "
-                "node.pem and node.key)"
+                "machines need TLS. To use TLS, give this node its certificate files: ca.pem, "
+                "node.pem and node.key"
             )
         return wire
 
@@ -512,8 +512,8 @@ class Peers:
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder. It has already run with a "
-                "newer one. Start the node with its newest folder, or with an empty one"
+                f"node {they.node} was started with an old data folder. The node has already run "
+                "with a newer one. Start the node with its newest folder, or with an empty one"
             )
         check_format(they.software, they.newest_format, self._agreed_format())
         for node, link in self._links.items():

@@ -318,7 +318,7 @@ class NodeKey:
         ours = x509.load_pem_x509_certificate(certificate)
         issuer = x509.load_pem_x509_certificate(authority)
         if ours.public_key() != self.key.public_key():
-            raise ValueError("the certificate belongs to another key")
+            raise ValueError("the certificate does not match this node's private key")
         try:
             ours.verify_directly_issued_by(issuer)
             names = ours.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

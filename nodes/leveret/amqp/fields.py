@@ -483,7 +483,7 @@ def _encoded_decimal(value: Decimal) -> bytes:
     if sign or unscaled > 0xFFFFFFFF or scale > 255:
         raise ValueError(
             f"AMQP cannot encode the decimal {value}. A decimal must not be negative, and can "
-            "have at most 255 decimal places. Without the decimal point, the number must not "
+            "have at most 255 decimal places. Its digits, read as one whole number, must not "
             "exceed 4294967295"
         )
     return _DECIMAL.pack(scale, unscaled)

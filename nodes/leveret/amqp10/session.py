@@ -149,8 +149,8 @@ class Session:
         if ahead > SERIAL >> 1:
             raise Failure(
                 WINDOW,
-                "the client claims to have received transfers that the broker never sent. Its "
-                f"flow frame has the next-incoming-id {known}, but the highest possible value is "
+                "the client claims to have received transfers that the broker never sent. It sent "
+                f"next-incoming-id {known}, but the highest possible value is "
                 f"{self._next_outgoing}",
                 scope="session",
             )

@@ -211,7 +211,7 @@ class _Parser:
         token = self._tokens[self._at]
         if token.kind != "text":
             raise SqlError(
-                "the SQL filter has a syntax error: a quoted string is missing before "
+                "the SQL filter has a syntax error: expected a quoted string, but found "
                 f"{token.text!r}"
             )
         self._at += 1

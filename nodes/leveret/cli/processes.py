@@ -210,10 +210,10 @@ class Processes:
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "the node's first process was removed from the cluster. It cannot start again "
-                    "with an empty data folder, because the other processes keep their data "
-                    "inside that folder. Remove the other processes from the cluster too. Then "
-                    "start the node with an empty data folder"
+                    "the node's first process was removed from the cluster. Its data folder "
+                    "cannot be emptied yet, because the other processes keep their data inside "
+                    "it. First remove the other processes from the cluster too. Then start the "
+                    "node with an empty data folder"
                 )
             return True
         return False
@@ -226,9 +226,9 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "a restarted process does not serve clients, so the node did not restart "
-                        "the remaining ones. Look at the log of that process, then send SIGHUP "
-                        "again",
+                        "a process did not become ready after its restart, so the node did not "
+                        "restart the remaining processes. Look at the log of that process, then "
+                        "send SIGHUP again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )
                     break
@@ -308,8 +308,8 @@ def _check_ports(config: NodeConfig) -> None:
         for address in cast("tuple[Address, ...]", config.value(name)):
             if trouble_with(address) == errno.EADDRINUSE:
                 raise PortUnusable(
-                    f"the address {address} is already in use, perhaps by another node; change "
-                    f"the setting {name}, or leave it empty"
+                    f"the address {address} is already in use, perhaps by another node. Set "
+                    f"{name} to another address, or leave it empty to turn this port off"
                 )
 
 

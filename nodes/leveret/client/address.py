@@ -116,8 +116,8 @@ def parse_url(
     with suppress(InvalidUrl):  # its text may show a part of the password
         return _parsed(url, tls, name)
     raise InvalidUrl(
-        "the URL cannot be read, because it has '/', '?' or '#' before its last '@'. In a "
-        "password, write / as %2F, ? as %3F, # as %23 and @ as %40"
+        "the URL cannot be read. Its password seems to contain '/', '?' or '#'. In a password, "
+        "write / as %2F, ? as %3F, # as %23 and @ as %40"
     )
 
 
@@ -143,8 +143,8 @@ def _parsed(url: str, tls: ssl.SSLContext | None, name: str) -> Target:
     parts = split(url)
     if parts.scheme not in {"amqp", "amqps"}:
         raise InvalidUrl(
-            f"the URL begins with {parts.scheme!r}, not with 'amqp' or 'amqps': write for example "
-            "amqp://guest:guest@localhost:5672/"
+            f"the URL begins with {parts.scheme!r}, not with 'amqp' or 'amqps'. Write a URL such "
+            "as amqp://guest:guest@localhost:5672/"
         )
     if "@" in parts.path and "@" not in parts.netloc:
         raise InvalidUrl("the URL does not contain a host")

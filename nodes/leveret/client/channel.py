@@ -227,7 +227,8 @@ class Channel(Declarations):
         """
         if not self._confirms:
             raise Misuse(
-                "publish_all needs a channel with confirms: create it with connection.channel()"
+                "publish_all needs a channel with confirms. Open one with "
+                "connection.channel(confirms=True)"
             )
         if self._connection._core.blocked is not None:
             await self._connection._until_unblocked()
@@ -291,7 +292,8 @@ class Channel(Declarations):
         """
         if not self._confirms:
             raise Misuse(
-                "a publisher needs a channel with confirms: create it with connection.channel()"
+                "a publisher needs a channel with confirms. Open the channel with "
+                "connection.channel(confirms=True)"
             )
         return Publisher(
             self,

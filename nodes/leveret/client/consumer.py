@@ -175,9 +175,10 @@ class Consumer(ConsumerFace[Connection, Handler]):
             with tracing.processing(message, self._queue):
                 handling = self._handler(value, message)
                 if not isinstance(handling, Awaitable):
+                    result_type = type(handling).__name__
                     raise TypeError(  # noqa: TRY301 - as whatever a handler raises
-                        f"the handler returned a {type(handling).__name__}, which cannot be "
-                        "awaited: write the handler with async def, or use "
+                        f"the handler is not async: it returned a {result_type}, which cannot be "
+                        "awaited. Write the handler with async def, or use "
                         "leveret.client.blocking.Consumer"
                     )
                 await handling

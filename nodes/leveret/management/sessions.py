@@ -406,5 +406,5 @@ def _credentials(header: str) -> tuple[str, bytes]:
     except ValueError:
         pass
     raise CallError(
-        401, "not_authorized", "The header authorization must contain HTTP Basic credentials"
+        401, "not_authorized", "The 'Authorization' header must contain HTTP Basic credentials"
     )

@@ -109,8 +109,8 @@ class Watch:
                     self.refusal = error
                 except Exception:
                     log.exception(
-                        "an error in Leveret interrupted the page that shows tasks; please "
-                        "report the stack trace"
+                        "the Tasks page could not be updated because of an error in Leveret; "
+                        "please report the stack trace"
                     )
             self.is_ready.set()
             await trio.sleep(AGAIN_S)
@@ -240,8 +240,8 @@ class Watches:
                 raise CallError(
                     503,
                     "unavailable",
-                    "the Tasks page is open too many times. A node can show it for at most "
-                    f"{WATCHES_MAX} pairs of user and virtual host. Close the pages that you do "
+                    f"too many Tasks pages are open. A node serves at most {WATCHES_MAX}, "
+                    "counting one for each user in each virtual host. Close the pages that you do "
                     "not need, and try again later",
                 )
             watch = self._watches[key] = Watch()

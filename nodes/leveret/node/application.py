@@ -52,8 +52,8 @@ async def _serve_and_rest(
     with trio.CancelScope(shield=True):
         while await _serve(stop, config, on_ready, outside):
             log.info(
-                "the node has stopped, but its process keeps running; to start the node again, "
-                "run `leveret ctl start_app`"
+                "the node has stopped serving, and its process now waits. To start the node "
+                "again, run `leveret ctl start_app`"
             )
             if not await _rest(stop, config):
                 break

@@ -163,10 +163,9 @@ def _check_shards(config: NodeConfig, catalog: Catalog) -> None:
     cluster = catalog.model.cluster
     if cluster is not None and cluster.shards > config.consensus.shards:
         raise MembershipError(
-            "the setting consensus.shards is too low. It is the number of Raft groups for queues, "
-            f"and the cluster already has {cluster.shards}. That number can grow, but never "
-            f"shrink. Raise the setting from {config.consensus.shards} to at least "
-            f"{cluster.shards}"
+            f"the setting consensus.shards is too low. The cluster already has {cluster.shards} "
+            "Raft groups for queues, and groups cannot be removed. Raise the setting from "
+            f"{config.consensus.shards} to at least {cluster.shards}"
         )
 
 

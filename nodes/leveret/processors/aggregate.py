@@ -150,8 +150,8 @@ class AggregateActor(ProcessorActor):
                 plan = msgspec.json.decode(Record(octets).body, type=list[Planned])
             except msgspec.DecodeError:
                 log.warning(
-                    "a processor may combine some messages twice, because it could not read which "
-                    "ones it has already combined",
+                    "a processor could not read its record of combined messages, so it might "
+                    "combine some messages twice",
                     extra=place.told,
                 )
                 return

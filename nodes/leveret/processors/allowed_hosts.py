@@ -114,10 +114,11 @@ def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]
         and (_is_in(address, for_port) or (is_name and is_public(address)))
     ]
     if not good:
+        addresses = ", ".join(found) or "(none)"
         raise HostRefused(
-            f"the host {host} has the address {', '.join(found) or '(none)'}, which is not "
-            "public. To allow calls to this host, add its IP address to processors.web_hosts. "
-            "Listing only its name is not enough"
+            f"the host {host} has the address {addresses}, which is not public. To allow calls to "
+            "this host, add its IP address to processors.web_hosts. A host name in that setting "
+            "allows only public addresses"
         )
     return good
 

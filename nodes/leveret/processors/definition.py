@@ -173,8 +173,8 @@ class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
         for text in (self.by, self.number, self.total):
             if Expression(text).growth > KEY_GROWTH_MAX:
                 raise DefinitionError(
-                    f"the expression {text!r} is too slow for an aggregate, which evaluates it "
-                    "for every message. Use a simpler expression"
+                    f"the expression {text!r} is too slow. An aggregate processor evaluates it "
+                    "for every message, so use a simpler expression"
                 )
         if self.src_queue is not None and self.src_queue == self.incomplete_queue:
             raise DefinitionError(
@@ -294,7 +294,9 @@ def split_url(url: str) -> Url:
     except UnicodeError:
         host = ""
     if not host or not 0 < port < 65_536:
-        raise DefinitionError(f"{shown} has no valid host and port")
+        raise DefinitionError(
+            f"{shown} has an invalid host name, or a port outside the range 1 to 65535"
+        )
     target = found["target"].partition("#")[0]
     Template(target)
     return Url(scheme, host, port, target if target.startswith("/") else f"/{target}")
@@ -350,8 +352,8 @@ def check_name(name: str) -> None:
     """
     if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
         raise DefinitionError(
-            "a processor's name must be 1 to 238 bytes long. The names of its queues contain this "
-            "name, and can have at most 255 bytes"
+            "a processor's name must be 1 to 238 bytes long, so that it fits into the names of "
+            "the processor's queues"
         )
 
 

@@ -38,7 +38,10 @@ class _Bounded(Functions):  # type: ignore[misc]
     @signature({"types": ["string"]}, {"types": ["array-string"]})  # type: ignore[untyped-decorator]
     def _func_join(self, separator: str, array: list[str]) -> str:
         if len(separator) * len(array) + sum(map(len, array)) > RESULT_MAX:
-            raise ExpressionError(f"join() returned more than {RESULT_MAX} characters")
+            raise ExpressionError(
+                f"the result of join() in the expression would exceed the limit of {RESULT_MAX} "
+                "characters"
+            )
         return separator.join(array)
 
     @signature({"types": []})  # type: ignore[untyped-decorator]
@@ -85,8 +88,9 @@ class Expression:
         """Whether its text says more than where to look."""
         if self.growth > GROWTH_MAX:
             raise ExpressionError(
-                f"the result of the expression {text!r} could be {self.growth} times as large as "
-                f"the message. The limit is {GROWTH_MAX} times, so use a simpler expression"
+                f"the expression {text!r} might produce a result {self.growth} times as large as "
+                f"the message. A result must be at most {GROWTH_MAX} times as large, so use a "
+                "simpler expression"
             )
 
     def of(self, message: Any, size_bytes: int) -> Any:  # noqa: ANN401 - a value of JSON
@@ -142,9 +146,8 @@ class Template:
             if value is None or isinstance(value, list | dict):
                 found = "null" if value is None else "a list or an object"
                 raise ExpressionError(
-                    f"the placeholder {{{part.text}}} cannot be filled in, because its value in "
-                    f"this message is {found}. A template accepts only strings, numbers and "
-                    "booleans"
+                    f"the placeholder {{{part.text}}} cannot be filled in, because its value is "
+                    f"{found}. A template accepts only strings, numbers and booleans"
                 )
             texts.append(quote(value if isinstance(value, str) else json.dumps(value)))
         return "".join(texts)

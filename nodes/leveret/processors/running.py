@@ -196,7 +196,7 @@ class Runner:
                 running.ref = self._surroundings.supervisor.spawn(
                     partial(make, nursery), name, heir=partial(_Halted, running, self._directory)
                 )
-                log.info("a processor now runs on this node", extra=place.told)
+                log.info("a message processor now runs on this node", extra=place.told)
                 if running.is_to_end.is_set():
                     tell(running.ref, Stop())
                 await running.ref.stopped()

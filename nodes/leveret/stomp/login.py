@@ -117,5 +117,7 @@ def beats_of(connect: Frame) -> tuple[int, int]:
 
 def _whole_s(time_ms: int) -> int:
     if time_ms > BEAT_MS_MAX:
-        raise unreadable(f"header 'heart-beat' must be at most {BEAT_MS_MAX}", str(time_ms))
+        raise unreadable(
+            f"each interval in header 'heart-beat' must be at most {BEAT_MS_MAX} ms", str(time_ms)
+        )
     return max(time_ms // 1000, 1) if time_ms else 0

@@ -284,8 +284,8 @@ class StreamConnection(OneChannelConnection[None]):
         ):
             raise Refused(
                 Code.PRECONDITION_FAILED,
-                "another publisher on this connection already uses this reference for the same "
-                "stream",
+                "another publisher on this connection already uses this name (publisher "
+                "reference) for the same stream",
             )
 
         def declare() -> None:

@@ -93,8 +93,8 @@ class _Several(Signature):
     @property
     def type(self) -> Task[..., Any, Any]:
         raise ImproperlyConfigured(
-            f"a {self.task} signature has no attribute 'type'. Only the signature of a single "
-            "task has one"
+            f"this is a {self.task} signature, which combines several tasks. Only the signature "
+            "of a single task has the attribute 'type'"
         )
 
 

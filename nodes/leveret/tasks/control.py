@@ -63,7 +63,9 @@ def stamps_of(written: Any) -> dict[str, Any]:
             raise ImproperlyConfigured(f"a stamp must be written as NAME=VALUE, not {one!r}")
         found.setdefault(name.strip(), []).append(value.strip())
     if not found:
-        raise ImproperlyConfigured("no stamps were given: write NAME=VALUE")
+        raise ImproperlyConfigured(
+            "no stamps were given. Pass at least one stamped header as NAME=VALUE"
+        )
     return found
 
 

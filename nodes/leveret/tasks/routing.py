@@ -38,7 +38,8 @@ class _Entity:
         found = given or self.channel
         if found is None:
             raise ImproperlyConfigured(
-                "this method needs a channel: call bind(channel) first, and use what it returns"
+                "this queue or exchange needs a channel. Call bind(channel) to get a bound copy, "
+                "and call the method on that copy"
             )
         return getattr(found, "default_channel", found)
 

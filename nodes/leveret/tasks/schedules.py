@@ -491,8 +491,8 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
     if isinstance(written, solar):
         return {"solar": [written.event, written.lat, written.lon]}
     raise ImproperlyConfigured(
-        f"the schedule {written!r} cannot be sent to the scheduler. Only a number of seconds, "
-        "crontab(…) or solar(…) can be sent. Define other schedules in beat_schedule"
+        f"cannot add the schedule {written!r} at run time. That works only for a number of "
+        "seconds, crontab(…) or solar(…). Define other schedules in beat_schedule"
     )
 
 

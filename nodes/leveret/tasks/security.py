@@ -159,9 +159,9 @@ def set_up(
         conf.result_serializer = NAME  # callers read nothing else, either
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
-            "the app would refuse its own results, because it does not accept their serializer. "
-            f"Set result_serializer='auth', or add {conf.result_serializer!r} to "
-            "result_accept_content"
+            "the app would refuse its own results, because it does not accept the serializer "
+            f"{conf.result_serializer!r}. Add that serializer to result_accept_content, or set "
+            "result_serializer='auth' to sign the results"
         )
 
 

@@ -78,7 +78,7 @@ def install_as_celery(*, kombu: bool = True) -> None:
     if any(not str(sys.modules[name].__name__).startswith(_HERE) for name in before):
         log.warning(
             "Celery was imported before install_as_celery(), so some modules will keep using "
-            "Celery instead of Leveret. Call install_as_celery() before you import them"
+            "Celery instead of Leveret. Call install_as_celery() before any import of Celery"
         )
     for name in before:
         del sys.modules[name]

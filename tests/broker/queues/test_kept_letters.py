@@ -62,8 +62,8 @@ async def test_a_dead_letter_waits_until_something_takes_it(
         await trio.sleep(300)
 
         assert (
-            "no queue accepts the dead letters of this queue, so they stay in it for now. "
-            "Check the queues that are bound to its dead-letter exchange"
+            "this queue keeps its dead letters for now, because no other queue accepts them. "
+            "Check the queues that are bound to the dead-letter exchange"
         ) in caplog.messages
         assert len(caplog.messages) < 10
         assert await reject(channel, "work", 1) == [b"3"], "what is kept holds nothing up"

@@ -335,8 +335,7 @@ class Member:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
             "several nodes failed at once. Queues with `x-durability: written` may have lost "
-            "their newest messages. This node now sends the messages of its own clients to those "
-            "queues again",
+            "their newest messages. This node now resends the ones that its own clients published",
             extra={"group": self.number},
         )
         self.log.begin_again()

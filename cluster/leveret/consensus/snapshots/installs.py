@@ -325,8 +325,8 @@ class Installing:
         if index is None:
             return False
         log.info(
-            "this node has caught up with the log of a Raft group, so it stopped fetching the "
-            "group's snapshot",
+            "this node no longer needs the snapshot of a Raft group, because it has caught up "
+            "from the group's log. It stopped fetching the snapshot",
             extra={"group": self._log.number},
         )
         self.give_up()

@@ -54,7 +54,8 @@ def _given(words: tuple[str, ...]) -> str:
         raise click.BadParameter(str(error)) from None
     if (watermark.fraction is None) != is_absolute:
         raise click.BadParameter(
-            "give either a fraction from 0 to 1, or the word `absolute` followed by a size"
+            "give either a fraction of the total memory (0 to 1), or the word `absolute` followed "
+            "by a size"
         )
     return text
 

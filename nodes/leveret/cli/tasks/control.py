@@ -220,8 +220,8 @@ def inspect(
         click.echo(_listing(sorted(ASKING)))
     elif verb in VERBS and verb not in ASKING:
         raise BadConfiguration(
-            f"{verb!r} is not an inspect command, because it changes the workers; use `leveret "
-            f"control {verb}`"
+            f"{verb!r} is not an inspect command, because inspect commands only read information; "
+            f"use `leveret control {verb}`"
         )
     else:
         _ask(verb, words, **options)
@@ -263,7 +263,8 @@ def _json(text: str | None, kind: type[T], option: str) -> T:
     except ValueError as error:
         raise BadConfiguration(f"{option} must be JSON, such as '[2, 2]': {error}") from error
     if not isinstance(value, kind):
-        raise BadConfiguration(f"{option} must be a JSON {'array' if kind is list else 'object'}")
+        json_type = "array" if kind is list else "object"
+        raise BadConfiguration(f"{option} must be a JSON {json_type}")
     return value
 
 

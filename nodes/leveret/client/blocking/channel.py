@@ -162,7 +162,8 @@ class Channel(Declarations):
         """
         if not self._core.confirms:
             raise Misuse(
-                "publish_soon needs a channel with confirms: create it with connection.channel()"
+                "publish_soon needs a channel with confirms. Open one with "
+                "connection.channel(confirms=True)"
             )
         octets = octets_of(body)
         header = template_of(properties).encode(len(octets))
@@ -224,7 +225,8 @@ class Channel(Declarations):
         """
         if not self._core.confirms:
             raise Misuse(
-                "a publisher needs a channel with confirms: create it with connection.channel()"
+                "a publisher needs a channel with confirms. Open the channel with "
+                "connection.channel(confirms=True)"
             )
         return Publisher(
             self,

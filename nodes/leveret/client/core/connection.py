@@ -269,9 +269,10 @@ class ConnectionCore:
         most = self.wire.protocol.channel_max or _NUMBERS_MAX
         number = next((n for n in range(2, most + 1) if n not in self.channels), None)
         if number is None:
+            channels_max = most - 1
             raise Misuse(
-                f"all {most - 1} channels of this connection are open: close some, open another "
-                "connection, or raise channel_max at the broker"
+                f"this connection has reached its limit of {channels_max} channels. Close some, "
+                "open another connection, or raise channel_max at the broker"
             )
         self._publishers += 1
         channel = self.channels[number] = ChannelCore(

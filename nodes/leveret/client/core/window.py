@@ -124,8 +124,8 @@ class Window:
                 self._prefix(*key)
         except (AttributeError, TypeError, ValueError) as error:
             raise Misuse(
-                "the exchange name and the routing key must be strings of at most 255 bytes, not "
-                f"{pending.exchange!r} and {pending.routing_key!r}"
+                f"cannot publish to the exchange {pending.exchange!r} with the routing key "
+                f"{pending.routing_key!r}. Both must be strings of at most 255 bytes"
             ) from error
 
     def write(self, pending: PendingPublish) -> None:

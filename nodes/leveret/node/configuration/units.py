@@ -156,7 +156,7 @@ def _watermark(raw: object) -> Watermark:
         return Watermark(fraction=float(number))
     if not unit and number < _LEAST_WATERMARK:
         raise ValueError(
-            f"{expected}; a number without a unit is read as {number:g} bytes, which is too "
+            f"{expected}. This value has no unit, so it means {number:g} bytes. That is too "
             "little memory for a node"
         )
     try:

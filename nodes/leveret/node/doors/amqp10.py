@@ -192,7 +192,9 @@ class _Call:
         """Return the bindings with a source (`src`), destination (`dstq` or `dste`) and `key`."""
         if "src" not in given or "key" not in given or ("dstq" in given) == ("dste" in given):
             raise ControlError(
-                "malformed", "the query must contain src, key, and either dstq or dste"
+                "malformed",
+                "the query must contain src (the source exchange), key, and one destination: "
+                "dstq for a queue, or dste for an exchange",
             )
         kind = "queue" if "dstq" in given else "exchange"
         wanted = kind, given.get("dstq", given.get("dste")), given["key"]

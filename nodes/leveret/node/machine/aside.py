@@ -41,7 +41,7 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "the node skipped a command in the Raft log, and could not save that command in a "
-                "file for a bug report",
+                "could not save a copy of a skipped Raft command. The copy is needed only for a "
+                "bug report",
                 extra={"file": name},
             )

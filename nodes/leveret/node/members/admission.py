@@ -128,9 +128,9 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"node {node} of this cluster has never started. Its default name "
-                        f"'node-{node}' now belongs to another node. Start node {node} first, "
-                        "then try again"
+                        f"node {node} of this cluster has never started. The cluster cannot "
+                        "reserve its place, because another node already has its default name, "
+                        f"'node-{node}'. Start the missing node first, then try again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

@@ -354,10 +354,11 @@ def _followed(config: NodeConfig, kept: Membership) -> Membership:
         ("node.cluster_name", config.node.cluster_name, kept.cluster),
     ):
         if _is_given(config, setting) and given != ours:
+            origin = config.origin(setting)
             raise MembershipError(
-                f"{setting} is {given} ({config.origin(setting)}), but the data folder "
-                f"{config.node.data_dir} belongs to node {kept.node} of the cluster "
-                f"{kept.cluster!r}. Correct the setting, or choose another folder with --data-dir"
+                f"the data folder {config.node.data_dir} belongs to node {kept.node} of the "
+                f"cluster {kept.cluster!r}. But {setting} is {given} ({origin}). Correct the "
+                "setting, or choose another folder with --data-dir"
             )
     own = kept.members[kept.node]
     listen = kept.listen
@@ -497,7 +498,7 @@ def _membership(file: _File) -> Membership:
         ValueError: an address or a name is malformed, or its node is not among the members.
     """
     if file.node not in file.members:
-        raise ValueError("this node is missing from the list of members in its own member file")
+        raise ValueError("the file does not list this node as a member of the cluster")
     if not (is_cluster_id(file.cluster) and file.name):
         raise ValueError("the member file contains an invalid name for the cluster or the node")
     read = {

@@ -72,8 +72,9 @@ def _check_effort(model: Model, vhost: str, text: str) -> None:
     if len(hard) == HARD_NAMES_MAX:
         raise ControlError(
             "refused",
-            f"the pattern {text!r} is too slow. It needs more than {STEPS_MAX} steps to check the "
-            f"name {hard[0]!r}. At least {HARD_NAMES_MAX} names are this slow to check",
+            f"the pattern {text!r} is too slow for at least {HARD_NAMES_MAX} existing queues or "
+            f"exchanges, such as {hard[0]!r}. Checking each of their names takes more than "
+            f"{STEPS_MAX} steps",
             remedy=(
                 "avoid a repetition inside a repetition: write ^[\\w.]+$ instead of ^(\\w+[.]?)+$"
             ),

@@ -73,7 +73,8 @@ def freezing(task: Signature, app: Caller, reply_to: str | None) -> Slices[AnyRe
         task.options.setdefault("reply_to", reply_to)
     if isinstance(task, chunks):
         raise ImproperlyConfigured(
-            "freeze() does not work on chunks: call .group() first, and freeze the group"
+            "freeze() does not work on a chunks() signature. Call its group() method first, and "
+            "freeze the group"
         )
     if isinstance(task, chain):
         steps = task.steps()

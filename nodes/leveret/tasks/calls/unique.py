@@ -106,7 +106,7 @@ def present(app: Caller, called: AnyResult, key: Key, holder: str) -> AsyncResul
         DuplicateTaskError: who called wants that.
     """
     log.info(
-        "did not send a duplicate task, because task %s already has the unique key %s",
+        "skipped a duplicate task, because task %s already has the unique key %s",
         holder,
         key.name,
     )
@@ -161,10 +161,11 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     # Until the task is due nobody can renew it.
     key = replace(key, for_ms=for_ms + int(headers.get("x-delay") or 0))
     if key.for_ms > IDLE_MS:
+        days_max = IDLE_MS // 86_400_000
         raise ImproperlyConfigured(
-            f"the task {task.task} would hold its unique key for too long. Its delay and "
-            f"unique_for may add up to at most {IDLE_MS // 86_400_000} days. Schedule the task "
-            "earlier, or set a shorter unique_for"
+            f"the task {task.task} would hold its unique key for too long. The sum of its delay "
+            f"and unique_for must not exceed {days_max} days. Schedule the task earlier, or set a "
+            "shorter unique_for"
         )
     return key
 

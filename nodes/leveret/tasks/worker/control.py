@@ -119,7 +119,8 @@ async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
         command = [sys.executable, "-ISc", look, pattern, hostname]
         return (await trio.run_process(command, check=False, capture_stderr=True)).returncode == 0
     log.warning(
-        "skipped a control request, because its pattern for worker names is too slow to match: %r",
+        "skipped a control request, because matching this worker's name against its pattern took "
+        "too long: %r",
         pattern,
     )
     return False
@@ -136,7 +137,7 @@ async def serve(worker: Controlled, channel: Channel) -> None:
         try:
             await _answer(worker, channel, message)
         except Exception as error:  # noqa: BLE001 - anybody may write there, and all workers read it
-            log.warning("skipped a control request, because answering it failed: %r", error)
+            log.warning("could not answer a control request: %r", error)
 
 
 async def follow_revoked(worker: Controlled, channel: Channel) -> None:

@@ -67,7 +67,8 @@ class Keys:
                 await self._link.send(marked(key, request.id, _for_ms(request)))
         except ClientError as error:
             log.warning(
-                "could not check the unique key of task %s, so the task returns to its queue: %s",
+                "could not check whether task %s is a duplicate, so the task goes back to its "
+                "queue: %s",
                 request.id,
                 error,
             )
@@ -83,7 +84,10 @@ class Keys:
                     await self._link.send(marked(key, id_, RENEWED_MS))
                 except ClientError as error:
                     log.info(
-                        "could not renew the unique key of task %s; trying again: %s", id_, error
+                        "could not renew the unique key that blocks duplicates of task %s; trying "
+                        "again: %s",
+                        id_,
+                        error,
                     )
 
     def rest(self, id_: str) -> None:
@@ -105,8 +109,8 @@ class Keys:
                 await self._link.send(marked(str(request.headers[HEADER]), request.id, for_ms))
             except ClientError as error:
                 log.info(
-                    "could not extend the unique key of task %s, so the key may expire too soon: "
-                    "%s",
+                    "could not extend the lifetime of the unique key of task %s, so the key may "
+                    "expire too soon: %s",
                     request.id,
                     error,
                 )

@@ -49,8 +49,8 @@ async def postpone(
             await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     except ClientError as error:
         log.info(
-            "task %s waits in this worker until it is due, because the worker could not return it "
-            "to the broker: %s",
+            "could not hand task %s back to the broker to wait until it is due. The task waits in "
+            "this worker instead: %s",
             request.id,
             error,
         )

@@ -73,7 +73,10 @@ def accepted(task: Any, request: Call) -> Request | None:
         hooks: Request = kind(request, task=task, app=task.app, hostname=request.hostname)
         hooks.on_accepted(os.getpid(), time.monotonic())
     except Exception:
-        log.exception("the Request class of task %s raised an exception", task.name)
+        log.exception(
+            "the custom Request class of task %s failed in its constructor or in on_accepted()",
+            task.name,
+        )
         return None
     return hooks
 

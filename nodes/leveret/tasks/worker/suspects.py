@@ -164,8 +164,7 @@ class Caution:
             await self._link.channel.publish(b"", REVOKED, properties=properties)
         except ClientError as error:
             log.warning(
-                "task %s crashes worker processes, and this worker could not warn the other "
-                "workers: %s",
+                "could not warn the other workers that task %s makes worker processes crash: %s",
                 request.task,
                 error,
             )

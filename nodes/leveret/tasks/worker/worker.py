@@ -268,8 +268,8 @@ class Worker(Controlled):
             await self.knows_revoked.wait()
         if waiting.cancelled_caught:
             log.warning(
-                "a revoked task may run on this worker. The list of revoked tasks did not load in "
-                "time, so the worker starts without it"
+                "the list of revoked tasks did not load in time. The worker starts without it, so "
+                "it might run a revoked task"
             )
         await self._allow(channel)
         async with trio.open_nursery() as consuming:

@@ -151,7 +151,10 @@ class Flow:
             )
         self._workflow.check(args, kwargs)
         await self._step("restart", "restart", call=partial(self._workflow, *args, **kwargs))
-        raise AssertionError("flow.restart did not restart the workflow run; please report this")
+        raise AssertionError(
+            "the workflow continued after flow.restart(), which should never return; please "
+            "report this"
+        )
 
     def open_nursery(self) -> Nursery:
         """Do steps side by side: `async with flow.open_nursery() as nursery`, as with trio."""

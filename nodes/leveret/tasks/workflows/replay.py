@@ -93,15 +93,16 @@ class Replay:
         elif kind == records.VERSION:
             if record.name not in self._versions and record.step != RETIRED:
                 raise Mismatch(
-                    "the code no longer matches the run's history. The run called "
-                    f"flow.version({record.name!r}) at this point, but the current code doesn't"
+                    "the code no longer matches the run's history. The history has a call to "
+                    f"flow.version({record.name!r}) at this point, but the current code does not "
+                    "make that call"
                 )
         elif (step := scheduler.find(record.place, record.name)) is None:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                f"the code no longer matches the run's history. In the history, step {step.place} "
-                "has ended, but the current code is still waiting for it"
+                "the code no longer matches the run's history. In the history, the run stopped "
+                f"waiting for step {step.place} at this point. The current code keeps waiting"
             )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None

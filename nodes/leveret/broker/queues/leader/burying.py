@@ -142,8 +142,8 @@ class Burying:
         if self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS:
             self._told_ms = now_ms
             log.warning(
-                "no queue accepts the dead letters of this queue, so they stay in it for now. "
-                "Check the queues that are bound to its dead-letter exchange",
+                "this queue keeps its dead letters for now, because no other queue accepts them. "
+                "Check the queues that are bound to the dead-letter exchange",
                 extra={
                     "queue": self._features.name,
                     "vhost": self._features.vhost,

@@ -228,8 +228,8 @@ async def transfer_here(parts: NodeParts, group: int, node: int) -> None:
             "refused",
             text,
             remedy=(
-                "choose a voting member. In `leveret ctl cluster status`, these are the members "
-                "without a *"
+                "choose a voting member. `leveret ctl cluster status` marks the non-voting "
+                "members with an asterisk (*)"
             ),
         )
     if status.peers[member].lag > TRANSFER_LAG_MAX:

@@ -56,11 +56,11 @@ async def cluster_remove(parts: NodeParts, node: str) -> Removed:
             await trio.sleep(LOOK_S)
             leaving = await cluster_let_go(parts, node)
     if leaving.groups:
+        groups = " ".join(map(str, leaving.groups))
+        why = f": {leaving.waits_for}" if leaving.waits_for else ""
         raise ControlError(
             "unavailable",
-            f"{leaving.name} was not removed, because the Raft groups "
-            f"{' '.join(map(str, leaving.groups))} still need "
-            f"it{leaving.waits_for and ': '}{leaving.waits_for}",
+            f"{leaving.name} was not removed, because the Raft groups {groups} still need it{why}",
             remedy="try again later",
         )
     member = NodeId(leaving.node)
@@ -144,13 +144,13 @@ def _check_majority(
     """
     others = voters - {node.id}
     if others and 2 * len(others & up) <= len(others):
+        stopped = _named(others - up, names)
         raise ControlError(
             "unavailable",
             f"{node.name} cannot be removed now. Only {len(others & up)} of the {len(others)} "
             "other nodes can be reached, but a majority of them must be running",
             remedy=(
-                f"start {_named(others - up, names)} first. If a node is lost for good, remove "
-                "that node instead"
+                f"start {stopped} first. If a node is lost for good, remove the lost node instead"
             ),
         )
     if not is_led and 2 * len(voters & up) <= len(voters):

@@ -42,14 +42,15 @@ async def cluster_survive(
         )
     up = [others.get(node, f"node {node}") for node in parts.admin.others]
     if up:
+        reachable = " and ".join(up)
         raise ControlError(
             "refused",
-            f"this command would split the cluster in two, because {' and '.join(up)} can still "
-            "be reached",
+            f"this command would split the cluster in two, because {reachable} can still be "
+            "reached and would stay in the old cluster",
             remedy=(
-                "use this command only if at least half of the nodes are lost. Choose one node to "
-                "keep, and stop all others first. They can join again later with empty data "
-                "folders"
+                "use this command only if at least half of the nodes are lost. Choose one of the "
+                "surviving nodes to keep, and stop the others first. They can join again later "
+                "with empty data folders"
             ),
         )
     if not parts.replicas.are_voters([me.node]):

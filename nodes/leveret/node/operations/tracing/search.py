@@ -79,7 +79,9 @@ async def search_messages(
     if max(map(len, (text, header, field))) > CRITERION_MAX:
         raise _refused(f"a search criterion can have at most {CRITERION_MAX:,} characters")
     if any(one.strip().startswith("=") for one in (header, field)):
-        raise _refused("write a header or a field as NAME or NAME=VALUE")
+        raise _refused(
+            "a header or field to search for has no name before '='. Write NAME or NAME=VALUE"
+        )
     if not 0 <= count <= PEEK_MAX or after < 0:
         raise _refused(
             f"the parameter 'count' must be 0 to {PEEK_MAX}, and the parameter 'after' must not "
