@@ -162,13 +162,13 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
         f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. Each "
         f"load ran for {seconds:g} s on each broker, first on Leveret and then on RabbitMQ.\n"
         "There was one producer, and one consumer with a prefetch of 200. Unless the column "
-        '"Load" says otherwise, messages had 1 KiB, were persistent, and were confirmed and '
+        '"Load" says otherwise, messages were 1 KiB in size, persistent, confirmed and '
         "acknowledged.\n"
         'With "window 100", the producer has up to 100 unconfirmed messages at a time.\n'
         "On one node, RabbitMQ used a classic queue, which confirms messages before they are on "
-        "disk. Leveret also confirms without waiting for the disk if the queue has "
-        "[`x-durability: written`](amqp.md#durability). "
-        "On three nodes, RabbitMQ used a quorum queue, which always waits for the disks.\n"
+        "disk. On three nodes, RabbitMQ used a quorum queue, which always waits for the disks. "
+        "Leveret waited for the disk, except in the rows marked "
+        "[`x-durability: written`](amqp.md#durability).\n"
         "The rows with ÷ show Leveret's figure divided by RabbitMQ's."
     )
     alternative = "Bars for each load: messages a second, and the median time to a delivery"

@@ -75,8 +75,8 @@ This page is printed by `leveret config reference`.
 You can set a value in a TOML file, in an environment variable or with an option.
 An environment variable overrides the TOML file, and an option overrides both.
 
-- By default, the TOML file is `leveret.toml` in the current folder. To use another file, set the
-  option `--config` or the variable `LEVERET_CONFIG`.
+- By default, the TOML file is `leveret.toml` in the current folder.
+  To use another file, set the option `--config` or the variable `LEVERET_CONFIG`.
 - Each setting has an environment variable: `{environment_name("amqp.listen")}` sets `amqp.listen`.
   If a value is a list, separate its items with commas.
 - On the command line, use the option `--set`, for example `--set amqp.heartbeat_s=30s`.

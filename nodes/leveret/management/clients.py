@@ -64,7 +64,7 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
 async def close_connections(call: Call, name: str | None = None) -> None:
-    """Close a connection. `DELETE /connections/username/USER` closes all connections of a user.
+    """Close every connection that matches the path.
 
     If you set the header `x-reason`, the client receives its text as the reason.
     """

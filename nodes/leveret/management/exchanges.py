@@ -166,7 +166,7 @@ async def show_bindings_to_queue(call: Call, vhost: str, queue: str) -> object:
 
 @route(f"GET {BETWEEN}")
 async def show_bindings_between(call: Call, vhost: str) -> object:
-    """List the bindings from the exchange SOURCE to DESTINATION.
+    """List the bindings that route messages from the exchange SOURCE to DESTINATION.
 
     KIND is `q` if DESTINATION is a queue, and `e` if it is an exchange.
     """

@@ -172,7 +172,7 @@ async def move(
 ) -> Moved:
     """Move messages to another queue, keeping their order.
 
-    The section [Move messages](#move-messages) explains each field.
+    The fields are [explained below](#move-messages).
     """
     if count is None:
         if sequences is None:

@@ -127,11 +127,11 @@ class NodeSection:
     processes: int = PROCESSES(
         1,
         "Number of processes that the node runs. The processes share the node's ports. Each"
-        " process is a member of the cluster and has its own data. To run fewer processes, first"
-        " remove the extra ones from the cluster. Otherwise, the node refuses to start, and tells"
-        " you what to do. `auto` starts one process per CPU. If the node had more processes"
-        " before, `auto` keeps them all. These limits are divided among the processes:"
-        " `node.memory_watermark`, `limits.connections`, `limits.unauthenticated` and"
+        " process is a member of the cluster and has its own data. Before you lower the number,"
+        " remove the extra processes from the cluster. The node refuses to start while they are"
+        " still members, and tells you what to do. `auto` starts one process per CPU, but never"
+        " reduces the number of processes. Each process gets an equal share of the following"
+        " limits: `node.memory_watermark`, `limits.connections`, `limits.unauthenticated` and"
         " `limits.in_flight_bytes_total`.",
         within=(None, PROCESSES_MAX),
     )
@@ -210,9 +210,9 @@ class AmqpSection:
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "The node announces these addresses to clients that don't use TLS. Set them if clients"
-        " can't connect to the addresses in `listen`. For example, the node may be in a container,"
-        " be behind a load balancer, or listen on `0.0.0.0`.",
+        "Addresses that the node announces to clients that don't use TLS. You need this setting if"
+        " clients can't reach the addresses in `listen`. For example, the node may be in a"
+        " container, be behind a load balancer, or listen on `0.0.0.0`.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -232,13 +232,15 @@ class AmqpSection:
         128 * KIB,
         "Largest frame size that the node proposes to clients.",
         within=(4096, 16 * MIB),
-        at_limit="A larger frame closes the connection with 501 FRAME_ERROR.",
+        at_limit="If a client sends a larger frame, the node closes the connection with 501"
+        " FRAME_ERROR.",
     )
     channel_max: int = INTEGER(
         2047,
         "Number of channels that a connection can have open at the same time.",
         within=(1, 65535),
-        at_limit="Opening more closes the connection with 530 NOT_ALLOWED.",
+        at_limit="If a client exceeds the limit, the node closes the connection with 530"
+        " NOT_ALLOWED.",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
@@ -256,7 +258,8 @@ class AmqpSection:
         128 * MIB,
         "Largest message body that the node accepts.",
         within=(1, 128 * MIB),
-        at_limit="A larger body closes the channel with 406 PRECONDITION_FAILED.",
+        at_limit="If a client sends a larger body, the node closes the channel with 406"
+        " PRECONDITION_FAILED.",
     )
     backlog: int = INTEGER(
         1024,
@@ -371,9 +374,9 @@ class ProcessorsSection:
         (),
         "Hosts that processors can send web requests to. You can list host names, patterns such as"
         " `*.example.com`, IP addresses and networks. Without a port, an entry allows ports 80 and"
-        " 443. If a host has a private IP address, you must list the address itself. A processor"
-        " that needs an unlisted host pauses until you add the host. The list must be the same on"
-        " all nodes.",
+        " 443. A host name allows only public IP addresses. If the host has a private address,"
+        " list both its name and its address. A processor that needs an unlisted host pauses until"
+        " you add the host. The list must be the same on all nodes.",
     )
 
 
@@ -445,9 +448,10 @@ class StorageSection:
     )
     reserve_bytes: int = SIZE(
         64 * MIB,
-        "The node sets aside this much disk space as a reserve (0 for none). When the disk is"
-        " full, the node uses the reserve to store acknowledgements, so consumers can still empty"
-        " the queues. The reserve also takes messages that publishers have already sent.",
+        "Disk space that the node sets aside as a reserve (0 for none). When the disk is full, the"
+        " node uses the reserve to store acknowledgements, so consumers can still empty the"
+        " queues. Messages that were already on their way to the node are stored in the reserve"
+        " too.",
         within=(0, GIB),
         at_limit="Once the reserve is used up, the node stores nothing until the disk has space"
         " again.",
@@ -480,10 +484,10 @@ class ConsensusSection:
     )
     copies: int = INTEGER(
         3,
-        "Number of replicas of each queue. Use the same number on all nodes. Each replica is on a"
-        " different node, so a small cluster may have fewer replicas. In a cluster of five or more"
-        " nodes, definitions such as users and exchanges always have at least five voting"
-        " replicas.",
+        "Number of replicas of each queue. Use the same number on all nodes. A queue never has"
+        " more replicas than the cluster has nodes. Users, exchanges and other definitions are"
+        " stored on every node. Changes to the definitions need a vote. In a cluster of more than"
+        " four nodes, at least five nodes take part in this vote.",
         within=(1, 7),
     )
     replace_after_s: float = SECONDS(
@@ -570,9 +574,9 @@ class LimitsSection:
         " cluster has stored it.",
         within=(64 * KIB, GIB),
         at_limit="At the limit, the node stops reading from the connection until some of the"
-        " messages are stored. Nothing is lost. Uncommitted transactions are counted separately."
-        " If a connection's transactions hold more than this many bytes, the node closes the"
-        " channel.",
+        " messages are stored. Nothing is lost. A connection's uncommitted transactions have a"
+        " separate limit of the same size. If they exceed it, the node closes the channel that"
+        " tries to publish more.",
     )
     consumer_timeout_s: float = SECONDS(
         0.0,
@@ -580,16 +584,17 @@ class LimitsSection:
         " override this value, use a policy, or set the argument `x-consumer-timeout` on a consumer"
         " or queue.",
         within=(0, 1e6),
-        at_limit="A slower consumer is cancelled, and the message returns to its queue.",
+        at_limit="If a consumer doesn't acknowledge a message in time, the node cancels the"
+        " consumer. The message returns to its queue.",
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
         "Like `in_flight_bytes`, but for all connections of this node together.",
         within=(MIB, 64 * GIB),
         at_limit="At the limit, the node stops reading from publishers until a quarter of this"
-        " space is free again. Consumers keep running. Partly received messages are counted"
-        " separately. If they add up to this many bytes, the node receives only one message at a"
-        " time.",
+        " space is free again. Consumers keep running. Partly received messages have a separate"
+        " limit of the same size. When that limit is reached, the node receives only one message"
+        " at a time.",
     )
 
 
@@ -599,9 +604,10 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "The node uses this much memory to record events about tasks, dead letters and traced"
-        " messages. A value of 0 turns recording off. In a cluster, each node also uses this"
-        " memory to back up a second node's events, in case that node fails.",
+        "Size of the memory in which the node records events about tasks, dead letters and traced"
+        " messages. A value of 0 turns recording off. In a cluster, each node also keeps a backup"
+        " of another node's events, in case that node fails. The backup counts towards the same"
+        " limit.",
         within=(0, 4 * GIB),
         at_limit="When the memory is full, the oldest events are dropped.",
     )

@@ -72,9 +72,8 @@ def _check_effort(model: Model, vhost: str, text: str) -> None:
     if len(hard) == HARD_NAMES_MAX:
         raise ControlError(
             "refused",
-            f"the pattern {text!r} is too slow for at least {HARD_NAMES_MAX} existing queues or "
-            f"exchanges, such as {hard[0]!r}. Checking each of their names takes more than "
-            f"{STEPS_MAX} steps",
+            f"the pattern {text!r} is too slow. Matching it takes too long for the names of at "
+            f"least {HARD_NAMES_MAX} existing queues or exchanges, such as {hard[0]!r}",
             remedy=(
                 "avoid a repetition inside a repetition: write ^[\\w.]+$ instead of ^(\\w+[.]?)+$"
             ),
@@ -188,7 +187,7 @@ async def set_policy(
 set_policy.also(
     "set_operator_policy",
     said='operator policy "{name}" was set',
-    text="""Set an operator policy: upper limits that ordinary policies can't exceed.
+    text="""Set an operator policy, whose limits no ordinary policy can exceed.
 
     An operator policy applies in addition to the normal one, and the smaller number wins. It
     can set delivery-limit, expires, max-length, max-length-bytes, message-ttl, overflow and

@@ -326,9 +326,10 @@ async def permission_test(
     routing_key: str | None = None,
 ) -> PermissionAnswer:
     """Show whether a user may access a queue or an exchange, and why.
+    Set `right` to the permission that you want to check: `configure`, `write` or `read`.
 
     With a routing key, it also checks the topic permissions.
-    """
+    """  # noqa: D205 - the reference shows only the first paragraph
     model = await fresh_with(parts, vhost=vhost)
     if model.user(user) is None:
         raise ControlError(

@@ -86,7 +86,7 @@ async def pause_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> Pause
 
 @operation(right=OnQueues(queue="configure"), said=partial(_said, "running"))
 async def resume_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> PauseDone:
-    """Deliver messages from a paused QUEUE again.
+    """Resume the deliveries of a paused QUEUE.
 
     Examples:
       leveret ctl resume_queue -p shop orders
@@ -171,8 +171,9 @@ def _check_count(sequences: Sequence[int]) -> None:
 
 @operation(right=OnQueues(queue="read"), http="GET /api/queues/{vhost}/{queue}/origins")
 async def list_origins(parts: NodeParts, vhost: str, queue: str, after: int = 0) -> OriginsSeen:
-    """Show where up to 1,000 dead letters came from.
-    To see the next ones, set the parameter `after` to the value of `last` in the response.
+    """Show which queues the dead letters came from.
+    One call examines at most 1,000 messages. To continue, repeat the call with `after=N`, where N
+    is the number in the response's field `last`.
     """  # noqa: D205 - the reference shows only the first paragraph
     found = await find_queue(parts, vhost, queue)
     return await ask_leader(parts, found, list_origins_here, after=after)
