@@ -129,7 +129,7 @@ def test_nobody_answers_where_no_worker_is(farm):
         ),
         (["multi", "start"], "give either a list of worker names"),
         (["result", "-A", "farm", "nothing"], "nothing is known about task nothing"),
-        (["worker", "-A", "farm", "--autoscale", "ten"], "autoscale cannot be ten,1. Write"),
+        (["worker", "-A", "farm", "--autoscale", "ten"], "value 'ten,1' is invalid. Write"),
         (["control", "-A", "farm", "revoke_by_stamped_headers", "hare"], "NAME=VALUE"),
         (
             ["control", "-A", "farm", "pool_grow", "ten"],

@@ -211,7 +211,7 @@ def test_a_node_alone_grows_to_two_by_the_command_that_it_gives(tmp_path: Path) 
         first.start()
         alone = ctl("cluster", "add", "--data-dir", str(data_of(first)))
         assert 6 == alone.returncode
-        assert "start the node again with --peer-listen HOST:25672; it keeps" in alone.stderr
+        assert "start the node again with --peer-listen HOST:25672. HOST is" in alone.stderr
         assert 0 == first.stop()
 
         first.arguments += ["--peer-listen", f"127.0.0.1:{nodes.free_port()}"]

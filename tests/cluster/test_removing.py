@@ -41,7 +41,7 @@ def test_one_of_two_nodes_goes_on_alone_when_the_other_is_lost(pair: Cluster) ->
     folder = str(data_of(pair[0]))
     refused = ctl("cluster", "survive", "--yes", "--data-dir", folder)
     assert 6 == refused.returncode
-    assert "node-2 can still be reached" in refused.stderr
+    assert "can still reach node-2" in refused.stderr
     pair[1].kill()
     while ask_once(data_of(pair[0]), "cluster status", ClusterStatus).nodes[1].is_up:
         pass
@@ -57,7 +57,7 @@ def test_one_of_two_nodes_goes_on_alone_when_the_other_is_lost(pair: Cluster) ->
     assert kept == drain(pair, 0, "kept", 50)
     pair[0].restart()
     again = ctl("cluster", "survive", "--yes", "--data-dir", folder)
-    assert "it is the only voting node" in again.stderr
+    assert "is the only voting node" in again.stderr
 
 
 def test_of_two_nodes_none_is_removed_while_it_is_down(pair: Cluster) -> None:

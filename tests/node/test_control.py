@@ -100,7 +100,7 @@ async def test_a_request_is_answered_and_further_ones_on_the_same_connection(
         (b"[]", "the request must be an object such as"),
         (b'{"group": 3}', "the request must be an object such as"),
         (b'{"do": 3}', "the request must be an object such as"),
-        (b'{"do": "fly"}', "there is no request 'fly'"),
+        (b'{"do": "fly"}', "this node does not know the request type 'fly'"),
         (b'{"do": "move"}', "move has invalid arguments: Object missing required field `group`"),
         (b'{"do": "move", "group": "x"}', "move has invalid arguments: Expected `int`, got `str`"),
         (b'{"do": "move", "group": 1, "height": 2}', "unknown field `height`"),

@@ -43,7 +43,7 @@ from leveret.tasks.worker import Worker
             "add",
             "link must be a signature, such as add.s(), or a list of signatures, not 'add'",
         ),
-        ("headers", "x", "headers must be a dictionary with names as keys, not 'x'"),
+        ("headers", "x", "headers must be a dictionary with string keys, but it is 'x'"),
         ("delivery_mode", 7, "delivery_mode must be 'persistent' or 'transient', not 7"),
         ("serializer", "jsn", "there is no serializer 'jsn': choose one of json"),
         ("cuntdown", 5, "there is no option 'cuntdown': did you mean 'countdown'?"),

@@ -194,8 +194,8 @@ async def test_the_certificate_must_be_that_of_the_hello(stranger: tuple[str, No
     )
 
     reason = (
-        "node 2 presented the certificate of another node or cluster. Give it its own "
-        "certificate for the cluster 'hares'"
+        "node 2 presented the certificate of another node or cluster. It needs a certificate "
+        "that was issued for node 2 of the cluster 'hares'"
     )
     assert ((True, reason), (False, reason)) == (dialled, accepted)
 

@@ -303,8 +303,9 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
         nursery.cancel_scope.cancel()
 
     why = (
-        f"node {old.node} was started with an old data folder. The node has already run with a "
-        "newer one. Start the node with its newest folder, or with an empty one"
+        f"node {old.node} was started with an old data folder: the cluster has already seen this "
+        "node run with newer data. Start the node with its newest data folder, or with an empty "
+        "folder"
     )
     assert {
         f"this node refused the connection: {why}",
@@ -327,7 +328,7 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         await start(nursery, older)
         with trio.fail_after(30):
             while not any(
-                "was started with an old data folder. The node has already run" in reason(r)
+                "was started with an old data folder: the cluster has already seen" in reason(r)
                 for r in caplog.records
             ):
                 await trio.lowlevel.checkpoint()
@@ -462,8 +463,8 @@ async def test_a_certificate_of_another_node_is_refused(
     )
 
     why = (
-        "node 2 presented the certificate of another node or cluster. Give it its own "
-        "certificate for the cluster 'hares'"
+        "node 2 presented the certificate of another node or cluster. It needs a certificate "
+        "that was issued for node 2 of the cluster 'hares'"
     )
     assert {
         f"this node refused the connection: {why}",

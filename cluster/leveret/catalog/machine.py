@@ -116,7 +116,7 @@ class CatalogMachine:
             raise ValueError("the data is not a snapshot of the cluster's catalog")
         if state[0] > SNAPSHOT_VERSION:
             raise NewerFormat(
-                "this program cannot read a snapshot of the cluster's catalog",
+                "this version of Leveret cannot read a snapshot of the cluster's catalog",
                 state[0],
                 SNAPSHOT_VERSION,
             )

@@ -179,7 +179,7 @@ def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
         version, stamp_ms, count = _ENTRY.unpack_from(payload)
         if version > FORMATTED + newest:
             raise NewerFormat(
-                "this program cannot read an entry of the Raft log",
+                "this version of Leveret cannot read an entry of the Raft log",
                 version - FORMATTED,
                 newest,
             )
@@ -193,8 +193,7 @@ def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
             body = payload[offset : offset + size]
             if len(body) != size:
                 raise BadEntry(
-                    "the log entry is damaged: it contains a batch of commands that is longer "
-                    "than the entry"
+                    "the log entry is damaged: it ends in the middle of a batch of commands"
                 )
             batches.append((new_batch((node, boot, sequence, commands, body, 1, False)), offset))
             offset += size
@@ -227,7 +226,7 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
         offset = start + _LENGTH.unpack_from(body, offset)[0]
         if offset > len(body):
             raise BadEntry(
-                "the log entry is damaged: it contains a command that is longer than its batch"
+                "the log entry is damaged: a batch of commands ends in the middle of a command"
             )
         commands.append((body[start:offset], start))
     if offset != len(body):

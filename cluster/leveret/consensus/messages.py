@@ -387,7 +387,9 @@ def _reply(fields: tuple[object, ...]) -> Reply:
     term, sequence, next_index = _all_numbers(fields[:3])
     is_success, is_reset = fields[3:]
     if type(is_success) is not bool or type(is_reset) is not bool:
-        raise BadMessage("a Raft reply has an invalid value in a field that must be true or false")
+        raise BadMessage(
+            "a Raft reply is invalid: one of its boolean fields is neither true nor false"
+        )
     if next_index < 1 or (is_success and is_reset):
         raise BadMessage("the fields of a Raft reply contradict each other")
     return Reply(term, sequence, next_index, is_success, is_reset)

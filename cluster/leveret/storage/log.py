@@ -177,8 +177,9 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                f"cannot save term {term} (vote: {voted_for}). A term never decreases, and a vote "
-                f"is final. The Raft log already has term {self.term} (vote: {self.voted_for})"
+                "cannot go back to an earlier Raft term, or change a vote within a term. The log "
+                f"has term {self.term} (vote: {self.voted_for}), and was asked to save term "
+                f"{term} (vote: {voted_for})"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1
@@ -212,8 +213,8 @@ class GroupLog:
             return
         if index > self.last_index + 1:
             raise self._violation(
-                f"cannot remove the entries before {index}, because the log ends at entry "
-                f"{self.last_index}"
+                f"cannot trim the log to start at entry {index}, because that is past the end of "
+                f"the log. The last entry is {self.last_index}"
             )
         self.first_index = index
         self.commit_index = max(self.commit_index, index - 1)
@@ -450,8 +451,8 @@ class GroupLog:
             )
         if term > _TERM_MAX or len(command) > PAYLOAD_BYTES_MAX:
             raise self._violation(
-                f"cannot append entry {index}, because its term or its size exceeds the journal's "
-                "limit"
+                f"cannot append entry {index} to the journal. Either the entry is too large, or "
+                "its Raft term number is too high"
             )
         record = new_record((Kind.ENTRY, self.number, index, term, command))
         if self.fetched:

@@ -216,8 +216,8 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        "the file is damaged at this offset. An interrupted write cannot be the "
-                        f"cause, because everything up to offset {durable} was already safely on "
-                        "disk",
+                        "the file is damaged here. The damage happened after the data was safely "
+                        f"on disk, so an interrupted write is not the cause. The first {durable} "
+                        "bytes had been synced",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

@@ -168,7 +168,8 @@ class Admitter:
             raise Refused(
                 f"node {self._party.identity.node} cannot sign certificates for new nodes, "
                 f"because it does not have the file {self._tls.authority_key.name}. Join through "
-                "a node that has this file, or copy the file into the folder that contains ca.pem"
+                "a node that has this file. Or copy the file from such a node to node "
+                f"{self._party.identity.node}, next to ca.pem"
             )
         try:
             load_public_key(request.public_key)

@@ -225,6 +225,7 @@ class Decoder:
         elif self._streams_bytes + _STREAM_BYTES * len(self._streams) > self._unfinished_max_bytes:
             unfinished = len(self._streams)
             raise EnvelopeError(
-                f"another node has sent only parts of {unfinished} messages. Together, "
-                f"these unfinished messages exceed the limit of {self._unfinished_max_bytes} bytes"
+                f"another node has started sending {unfinished} messages without finishing them. "
+                "Together, these unfinished messages exceed the limit of "
+                f"{self._unfinished_max_bytes} bytes"
             )

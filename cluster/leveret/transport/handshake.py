@@ -157,8 +157,9 @@ class Party:
             )
         if wire.is_tls and wire.certified != (they.cluster, they.node):
             raise Refused(
-                f"node {they.node} presented the certificate of another node or cluster. Give it "
-                f"its own certificate for the cluster {they.cluster!r}"
+                f"node {they.node} presented the certificate of another node or cluster. It needs "
+                f"a certificate that was issued for node {they.node} of the cluster "
+                f"{they.cluster!r}"
             )
         if they.node == me.node:
             raise Refused(f"two nodes have the id {me.node}; give each node its own node.id")

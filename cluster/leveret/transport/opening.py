@@ -87,8 +87,8 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         )
     if header == AMQP:
         raise Refused(
-            "wrong port: a connection between nodes was mixed up with an AMQP connection. Nodes "
-            "and clients use separate ports. The default port for nodes is 25672"
+            "wrong port: this node expected another node, but the other side speaks AMQP. Clients "
+            "and nodes use separate ports. The defaults are 5672 for clients and 25672 for nodes"
         )
     if not wire.is_tls and header[:2] == TLS_ALERT:
         raise SpeaksTls("the other node accepts only TLS connections")

@@ -381,8 +381,8 @@ class Peers:
         if self._notices.is_news("strangers", "too many"):
             count = len(self._strangers)
             log.warning(
-                "too many connections are waiting to log in on the port for other nodes. This "
-                "node closes the oldest of these connections",
+                "this node's port for other nodes has too many connections that have not logged "
+                "in yet. The node closes the oldest of them",
                 extra={"count": count},
             )
         until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
@@ -512,8 +512,9 @@ class Peers:
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder. The node has already run "
-                "with a newer one. Start the node with its newest folder, or with an empty one"
+                f"node {they.node} was started with an old data folder: the cluster has already "
+                "seen this node run with newer data. Start the node with its newest data folder, "
+                "or with an empty folder"
             )
         check_format(they.software, they.newest_format, self._agreed_format())
         for node, link in self._links.items():

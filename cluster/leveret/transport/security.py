@@ -453,8 +453,8 @@ def is_cluster_id(text: str) -> bool:
 def _check_cluster_id(cluster: str) -> None:
     if not is_cluster_id(cluster):
         raise TransportError(
-            f"{cluster!r} is not a valid cluster name: use 1 to 64 letters, digits, '_', '.' and"
-            " '-', and begin with a letter or digit"
+            f"{cluster!r} is not a valid cluster name. A name has 1 to 64 characters and begins "
+            "with a letter or a digit. Use only letters, digits, underscores, dots and hyphens"
         )
 
 

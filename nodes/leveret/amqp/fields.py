@@ -483,8 +483,8 @@ def _encoded_decimal(value: Decimal) -> bytes:
     if sign or unscaled > 0xFFFFFFFF or scale > 255:
         raise ValueError(
             f"AMQP cannot encode the decimal {value}. A decimal must not be negative, and can "
-            "have at most 255 decimal places. Its digits, read as one whole number, must not "
-            "exceed 4294967295"
+            "have at most 255 decimal places. With the decimal point removed, it must not exceed "
+            "4294967295"
         )
     return _DECIMAL.pack(scale, unscaled)
 

@@ -58,7 +58,8 @@ def find_node(data_dir: Path | None, name: str | None, *, is_any_member: bool = 
 def _named(name: str) -> Path:
     if "/" in name or name in {"", ".", ".."}:
         raise BadConfiguration(
-            f"--node {name!r} is not the name of a node; to give a folder, use --data-dir"
+            f"--node takes the name of a node, not a path such as {name!r}. To choose a node by "
+            "its data folder, use --data-dir"
         )
     places = [CLUSTER / name, CLUSTER / f"node-{name}", NODES / name, NODES / f"node-{name}"]
     host, _, number = name.rpartition(".")

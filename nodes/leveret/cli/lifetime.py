@@ -91,8 +91,8 @@ def end_with_parent(parent: int) -> None:
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0) != 0:
         error = ctypes.get_errno()
         log.warning(
-            "the kernel refused to notify this process when its parent ends. If the parent is "
-            "killed, this process might keep running",
+            "this process might keep running if its parent is killed. It asked the kernel for a "
+            "signal in that case, but the kernel refused",
             extra={"reason": os.strerror(error)},
         )
     # The parent may have ended before the call; then nobody sends the signal any more.

@@ -204,16 +204,17 @@ class Processes:
                 return False
             if member.number > 1:
                 log.warning(
-                    "a process of this node was removed from the cluster",
+                    "each process of this node is a cluster member, and one of them was removed "
+                    "from the cluster. Its data folder is now being deleted",
                     extra={"number": member.number},
                 )
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "the node's first process was removed from the cluster. Its data folder "
-                    "cannot be emptied yet, because the other processes keep their data inside "
-                    "it. First remove the other processes from the cluster too. Then start the "
-                    "node with an empty data folder"
+                    "process 1 of this node was removed from the cluster, and can only join again "
+                    "with an empty data folder. Do not empty the folder yet: the node's other "
+                    "processes keep their data inside it. Remove them from the cluster too, then "
+                    "start the node with an empty data folder"
                 )
             return True
         return False

@@ -292,8 +292,8 @@ class Channel(Declarations):
         """
         if not self._confirms:
             raise Misuse(
-                "a publisher needs a channel with confirms. Open the channel with "
-                "connection.channel(confirms=True)"
+                "channel.publisher() needs a channel with confirms turned on. Open the channel "
+                "with connection.channel(confirms=True)"
             )
         return Publisher(
             self,

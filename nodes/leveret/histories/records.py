@@ -161,8 +161,8 @@ def history(workflow: str, id_: str) -> str:
     room = NAME_BYTES_MAX - len(name.encode()) + len(id_.encode())
     if not 0 < len(id_.encode()) <= room or not id_.isprintable():
         raise ValueError(
-            f"the workflow {workflow} cannot have a run with the ID {id_[:NAME_BYTES_MAX]!r}. An "
-            f"ID must have 1 to {room} bytes of printable text"
+            f"{id_[:NAME_BYTES_MAX]!r} is not a valid run ID for the workflow {workflow}. An ID "
+            f"must have 1 to {room} bytes of printable text"
         )
     return name
 

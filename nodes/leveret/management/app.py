@@ -242,7 +242,7 @@ def _answer_of(error: Exception, what: str) -> Response:
         extra={"call": what},
     )
     reason = (
-        "an error in Leveret interrupted the request: please report the stack trace in the "
-        "node's log"
+        "an error in Leveret interrupted the request. The node's log has the stack trace; please "
+        "report it"
     )
     return CallError(500, "internal_server_error", reason).answer()

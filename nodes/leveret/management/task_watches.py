@@ -240,9 +240,9 @@ class Watches:
                 raise CallError(
                     503,
                     "unavailable",
-                    f"too many Tasks pages are open. A node serves at most {WATCHES_MAX}, "
-                    "counting one for each user in each virtual host. Close the pages that you do "
-                    "not need, and try again later",
+                    f"too many Tasks pages are open: a node serves at most {WATCHES_MAX}. Close "
+                    "the pages that you do not need, and try again later. Pages that show the "
+                    "same virtual host to the same user count as one",
                 )
             watch = self._watches[key] = Watch()
             watch.look()

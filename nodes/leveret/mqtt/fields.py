@@ -130,7 +130,10 @@ class Reader:
             value |= (octet & 0x7F) << shift
             if octet < 0x80:
                 if shift and not octet:
-                    raise malformed("a Variable Byte Integer uses more bytes than its value needs")
+                    raise malformed(
+                        "a number in the packet (a Variable Byte Integer) is encoded with too "
+                        "many bytes. MQTT requires the shortest encoding"
+                    )
                 return value
         raise malformed("a Variable Byte Integer is longer than four bytes")
 
@@ -193,7 +196,9 @@ def _value(name: Property, reader: Reader) -> int | str | bytes:
         return reader.binary()
     value = reader.number(_SIZES[name])
     if name in _FLAGS and value > 1:
-        raise MqttError(Reason.PROTOCOL_ERROR, f"the property {name.name} is {value}, not 0 or 1")
+        raise MqttError(
+            Reason.PROTOCOL_ERROR, f"the property {name.name} must be 0 or 1, not {value}"
+        )
     return _not_zero(name, value) if name in _NOT_ZERO else value
 
 

@@ -253,7 +253,8 @@ class MqttSession:
                 if trio.current_time() > deadline_s:
                     raise MqttError(
                         Reason.SERVER_UNAVAILABLE,
-                        "the client's previous connection did not end in time",
+                        "the client cannot resume its session, because its previous connection is "
+                        "still using the session. The client should connect again later",
                     ) from None
                 await trio.sleep(ASK_AGAIN_S)
                 self._clients.tell_others(self._vhost, self.client_id)

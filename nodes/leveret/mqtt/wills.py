@@ -189,7 +189,8 @@ class Wills:
         except CatalogTimeout:
             return  # it is this node that is cut off
         log.info(
-            "another node was lost; publishing the will messages of its MQTT clients",
+            "another node was lost, so this node publishes the Last Will messages of that node's "
+            "MQTT clients",
             extra={"node": node},
         )
         for (vhost, _), will in wills.items():

@@ -52,7 +52,7 @@ async def _serve_and_rest(
     with trio.CancelScope(shield=True):
         while await _serve(stop, config, on_ready, outside):
             log.info(
-                "the node has stopped serving, and its process now waits. To start the node "
+                "the node has stopped serving, but its process keeps running. To start the node "
                 "again, run `leveret ctl start_app`"
             )
             if not await _rest(stop, config):

@@ -198,8 +198,8 @@ def _connections_max(config: NodeConfig, outside: Outside) -> int:
     room = outside.make_room(wanted)
     if room < wanted:
         log.warning(
-            "the node cannot open enough files, so it accepts fewer clients than configured in "
-            "`limits.connections`. Raise the operating system's limit on open files (ulimit -n)",
+            "the limit on open files is too low, so the node accepts fewer clients than "
+            "`limits.connections` allows. Raise the operating system's limit (ulimit -n)",
             extra={
                 "connections": room,
                 "configured": wanted,

@@ -117,8 +117,8 @@ def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]
         addresses = ", ".join(found) or "(none)"
         raise HostRefused(
             f"the host {host} has the address {addresses}, which is not public. To allow calls to "
-            "this host, add its IP address to processors.web_hosts. A host name in that setting "
-            "allows only public addresses"
+            "such a host, add its IP address to processors.web_hosts. Listing its name is not "
+            "enough"
         )
     return good
 

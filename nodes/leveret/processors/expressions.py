@@ -89,7 +89,7 @@ class Expression:
         if self.growth > GROWTH_MAX:
             raise ExpressionError(
                 f"the expression {text!r} might produce a result {self.growth} times as large as "
-                f"the message. A result must be at most {GROWTH_MAX} times as large, so use a "
+                f"the message. The limit is {GROWTH_MAX} times the size of the message, so use a "
                 "simpler expression"
             )
 

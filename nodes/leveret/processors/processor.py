@@ -252,8 +252,8 @@ class ProcessorActor(Actor[object]):
         if isinstance(error, ExpressionError):
             return ProcessingFailed(str(error))
         log.error(
-            "a message processor failed on a message because of an error in Leveret; please "
-            "report the stack trace",
+            "a processor could not handle a message because of an error in Leveret; please report "
+            "the stack trace",
             exc_info=error,
             extra=self.place.told,
         )

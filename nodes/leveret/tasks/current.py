@@ -122,7 +122,9 @@ _traces: Final[list[bool]] = [False]
 def app_or_default(app: Any = None) -> Any:
     """Return an app, or the current one for None."""
     if app is None and _traces[0]:
-        log.warning("using the current app, because no app was given", stack_info=True)
+        log.warning(
+            "app_or_default() was called without an app, so it returns current_app", stack_info=True
+        )
     return current_app() if app is None else app
 
 

@@ -61,8 +61,9 @@ def find_app(name: str | None) -> App:
         type(one).__module__ == "celery.app.base" for one in vars(module).values()
     ):
         raise ImproperlyConfigured(
-            f"the app in {name!r} was created with Celery: write `from leveret.tasks import "
-            "Celery` in that module, or run the project unchanged with --as-celery"
+            f"the app in {name!r} comes from the celery package, not from Leveret. Change the "
+            "import in that module to `from leveret.tasks import Celery`, or run the project "
+            "unchanged with --as-celery"
         )
     if found is None:
         raise ImproperlyConfigured(

@@ -249,8 +249,8 @@ class Routes:
             return
         if not isinstance(written, Iterable) or isinstance(written, str):
             raise ImproperlyConfigured(
-                "task_queues must be a list of Queue(…), or a dictionary with names as keys, not "
-                f"{written!r}"
+                "task_queues must be a list of Queue(…), or a dictionary with queue names as "
+                f"keys, but it is {written!r}"
             )
         if isinstance(written, Mapping):
             for name, options in written.items():

@@ -125,8 +125,8 @@ def set_up(
     """
     if conf.task_serializer != NAME or set(conf.accept_content) != {NAME}:
         raise ImproperlyConfigured(
-            "set task_serializer='auth' and accept_content=['auth']. Signing protects you only if "
-            "the app signs every message and refuses unsigned ones"
+            "setup_security() needs the app to sign every message and to refuse unsigned ones. "
+            "Set task_serializer='auth' and accept_content=['auth']"
         )
     places = {
         "security_key": key or conf.security_key,
@@ -136,7 +136,8 @@ def set_up(
     missing = [name for name, place in places.items() if not place]
     if missing:
         raise ImproperlyConfigured(
-            f"setup_security needs key and certificate files: set {', '.join(missing)}"
+            "setup_security() does not know where the key or the certificates are: set "
+            f"{', '.join(missing)}"
         )
     name = str(digest or conf.security_digest).strip().upper()
     algorithm = getattr(hashes, name, None)

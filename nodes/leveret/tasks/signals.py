@@ -143,7 +143,7 @@ class Signal:
             except (Exception, SystemExit) as error:
                 if self._may_exit and isinstance(error, SystemExit):
                     log.error(  # noqa: TRY400
-                        "the start-up is cancelled, because a handler of signals.%s raised "
+                        "the start-up is cancelled, because a handler of the signal %s raised "
                         "SystemExit: %r",
                         self.name,
                         handler,

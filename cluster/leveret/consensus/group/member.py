@@ -335,7 +335,8 @@ class Member:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
             "several nodes failed at once. Queues with `x-durability: written` may have lost "
-            "their newest messages. This node now resends the ones that its own clients published",
+            "their newest messages. This node now resends the messages that its own clients "
+            "published",
             extra={"group": self.number},
         )
         self.log.begin_again()

@@ -115,8 +115,8 @@ class Submissions:
         """As the leader, take in a batch."""
         if not is_whole(batch):
             log.warning(
-                "ignored malformed commands that another node sent for a Raft group; please "
-                "report this",
+                "another node sent malformed commands for a Raft group, so this node ignored "
+                "them; please report this",
                 extra={"group": self._group, "node": batch.node},
             )
             return

@@ -88,8 +88,8 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
         )
     if (log.term_at(index - 1), log.term_at(index)) != (snapshot.previous_term, snapshot.term):
         raise BadSnapshot(
-            "the snapshot does not match the Raft log. They have different terms for entry "
-            f"{index} or for the previous entry"
+            "the snapshot does not match the Raft log. They disagree about the Raft term of entry "
+            f"{index - 1} or entry {index}"
         )
 
 

@@ -325,8 +325,8 @@ class Installing:
         if index is None:
             return False
         log.info(
-            "this node no longer needs the snapshot of a Raft group, because it has caught up "
-            "from the group's log. It stopped fetching the snapshot",
+            "this node stopped fetching the snapshot of a Raft group. The node has caught up by "
+            "reading the group's log, so it no longer needs the snapshot",
             extra={"group": self._log.number},
         )
         self.give_up()

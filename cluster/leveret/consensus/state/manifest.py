@@ -64,7 +64,11 @@ class Manifest:
         try:
             version, stamp_ms, size = _HEAD.unpack_from(state)
             if version > VERSION:
-                raise NewerFormat("this program cannot read a snapshot", version, VERSION)
+                raise NewerFormat(
+                    "this version of Leveret cannot read the snapshot of a Raft group",
+                    version,
+                    VERSION,
+                )
             if version != VERSION:
                 raise BadSnapshot(
                     f"the snapshot has version {version}, but this program can read only "

@@ -47,7 +47,10 @@ def _given(words: tuple[str, ...]) -> str:
         case (text,):
             is_absolute = False
         case _:
-            raise click.BadParameter("give a fraction such as 0.4, or `absolute 2GiB`")
+            raise click.BadParameter(
+                "give a fraction of the total memory, such as 0.4. For a fixed size, write the "
+                "word `absolute` first: `absolute 2GiB`"
+            )
     try:
         watermark = WATERMARK.parse(text)
     except ValueError as error:

@@ -96,8 +96,8 @@ def prepare_folder(folder: Path, *, nodes: int, base_port: int, is_fresh: bool) 
             )
     elif any(folder.glob("node-*")):
         raise BadConfiguration(
-            f"{folder} contains the data of nodes that `leveret cluster` did not create (the file "
-            f"{CLUSTER_FILE} is missing); choose another --data-dir"
+            f"{folder} already contains node data. `leveret cluster` did not create that data "
+            f"(the file {CLUSTER_FILE} is missing), so choose another --data-dir"
         )
     if not (folder / TOKEN_FILE).exists():
         write_private(folder / TOKEN_FILE, new_token().hex().encode() + b"\n")

@@ -144,10 +144,12 @@ def _tell(error: BaseException) -> NoReturn:
     failure = _failure_of(error)
     if failure is None:
         log.critical(
-            "an error in Leveret ended the command; please report the stack trace", exc_info=error
+            "the command failed because of an error in Leveret; please report the stack trace",
+            exc_info=error,
         )
         failure = InternalFailure(
-            "an error in Leveret ended the command; please report the stack trace in the log above"
+            "the command failed because of an error in Leveret; please report the stack trace in "
+            "the log above"
         )
     raise failure from error
 

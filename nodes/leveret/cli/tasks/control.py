@@ -220,8 +220,7 @@ def inspect(
         click.echo(_listing(sorted(ASKING)))
     elif verb in VERBS and verb not in ASKING:
         raise BadConfiguration(
-            f"{verb!r} is not an inspect command, because inspect commands only read information; "
-            f"use `leveret control {verb}`"
+            f"{verb!r} is a control command, not an inspect command; use `leveret control {verb}`"
         )
     else:
         _ask(verb, words, **options)

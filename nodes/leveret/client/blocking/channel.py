@@ -225,8 +225,8 @@ class Channel(Declarations):
         """
         if not self._core.confirms:
             raise Misuse(
-                "a publisher needs a channel with confirms. Open the channel with "
-                "connection.channel(confirms=True)"
+                "channel.publisher() needs a channel with confirms turned on. Open the channel "
+                "with connection.channel(confirms=True)"
             )
         return Publisher(
             self,

@@ -84,8 +84,7 @@ class Restoring:
             elif call.error is not None:
                 told = {"what": repr(call.method), "why": call.error}
                 log.warning(
-                    "the client has reconnected, but could not repeat the declaration %(what)s: "
-                    "%(why)s",
+                    "the client has reconnected, but could not redeclare %(what)s: %(why)s",
                     told,
                     extra=told,
                 )

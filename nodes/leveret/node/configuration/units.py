@@ -90,7 +90,8 @@ def _name(raw: object) -> str:
     name = raw.strip() if isinstance(raw, str) else ""
     if not _NAME.fullmatch(name):
         raise ValueError(
-            "expected 1 to 64 letters, digits, '_', '.' and '-', beginning with a letter or a digit"
+            "expected a name of 1 to 64 characters that begins with a letter or a digit. Use only "
+            "letters, digits, underscores, dots and hyphens"
         )
     return name
 
@@ -111,7 +112,7 @@ def _processes(raw: object) -> int:
     except ValueError:
         number = 0
     if number < 1:
-        raise ValueError("expected a number of processes, such as 2, or auto")
+        raise ValueError('expected either "auto" or the number of processes, such as 2')
     return number
 
 
@@ -156,7 +157,7 @@ def _watermark(raw: object) -> Watermark:
         return Watermark(fraction=float(number))
     if not unit and number < _LEAST_WATERMARK:
         raise ValueError(
-            f"{expected}. This value has no unit, so it means {number:g} bytes. That is too "
+            f"{expected}. Your value has no unit, so it means {number:g} bytes. That is too "
             "little memory for a node"
         )
     try:

@@ -138,7 +138,9 @@ def _named(query: Mapping[str, str], listed: Rows[R]) -> Sequence[R]:
     try:
         pattern = Pattern(f"(?i){wanted}")
     except ValueError as error:
-        raise bad_request(f"not a regular expression: {wanted!r}: {error.args[0]}") from None
+        raise bad_request(
+            f"the name filter {wanted!r} is not a regular expression: {error.args[0]}"
+        ) from None
     return [row for row in listed.rows if pattern.is_in(listed.name_of(row))]
 
 

@@ -128,9 +128,10 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"node {node} of this cluster has never started. The cluster cannot "
-                        "reserve its place, because another node already has its default name, "
-                        f"'node-{node}'. Start the missing node first, then try again"
+                        f"no new node can join yet, because node {node}, one of the cluster's "
+                        "original members, has never started. The cluster cannot register it as "
+                        f"'node-{node}', because another node already has that name. Start the "
+                        "missing node first, then try again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

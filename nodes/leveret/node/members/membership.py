@@ -356,9 +356,9 @@ def _followed(config: NodeConfig, kept: Membership) -> Membership:
         if _is_given(config, setting) and given != ours:
             origin = config.origin(setting)
             raise MembershipError(
-                f"the data folder {config.node.data_dir} belongs to node {kept.node} of the "
-                f"cluster {kept.cluster!r}. But {setting} is {given} ({origin}). Correct the "
-                "setting, or choose another folder with --data-dir"
+                f"{setting} is {given} ({origin}), which does not match the data folder. The "
+                f"folder {config.node.data_dir} belongs to node {kept.node} of the cluster "
+                f"{kept.cluster!r}. Correct the setting, or choose another folder with --data-dir"
             )
     own = kept.members[kept.node]
     listen = kept.listen

@@ -167,7 +167,7 @@ class Controls:
             raise ControlError(
                 "internal",
                 "an error in Leveret interrupted the request",
-                remedy="please report the stack trace in the node's log",
+                remedy="the node's log has the stack trace; please report it",
             ) from None
 
     async def _carry_out(self, asker: Asker, name: str, fields: Mapping[str, object]) -> object:
@@ -178,7 +178,7 @@ class Controls:
             known = ", ".join(sorted(self._table))
             raise ControlError(
                 "malformed",
-                f"there is no request {name[:100]!r}",
+                f"this node does not know the request type {name[:100]!r}",
                 remedy=f"this node supports {known}; newer versions may support more",
             )
         try:

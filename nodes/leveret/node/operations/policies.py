@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, cast, get_args
 
 import msgspec
 
-from leveret.broker.patterns import STEPS_MAX, Pattern
+from leveret.broker.patterns import Pattern
 from leveret.broker.policies.checks import (
     PolicyRefused,
     check_policy,

@@ -394,7 +394,8 @@ class Beat:
         key = unique.key_of(self.app, batch, call) if unique.is_wanted(self.app, call) else None
         if key is not None and (holder := await link.follow(keys.take(key.name, id_))):
             log.info(
-                "skipped the periodic task %s, because task %s is still waiting or running",
+                "skipped the periodic task %s, because a task with the same unique key (ID %s) is "
+                "still waiting or running",
                 entry.name,
                 holder,
             )

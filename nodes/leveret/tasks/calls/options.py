@@ -77,7 +77,7 @@ def _links(name: str, said: Any) -> Any:
 
 def _headers(name: str, said: Any) -> Mapping[str, Any]:
     if not isinstance(said, Mapping) or not all(isinstance(key, str) for key in said):
-        raise TypeError(f"{name} must be a dictionary with names as keys, not {said!r}")
+        raise TypeError(f"{name} must be a dictionary with string keys, but it is {said!r}")
     return said
 
 

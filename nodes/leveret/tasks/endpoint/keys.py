@@ -131,8 +131,9 @@ def check_key(option: str, chosen: object, function: Callable[..., Any], name: s
     fields = [chosen] if isinstance(chosen, str) else chosen
     if not isinstance(fields, list | tuple) or not set(fields) <= set(known):
         raise ImproperlyConfigured(
-            f"the option {option} of the task {name} cannot be {chosen!r}. It must be True, a "
-            f"function, or a list of argument names. The task's arguments are: {', '.join(known)}"
+            f"the task {name} has an invalid option: {option}={chosen!r}. The value must be True, "
+            "a function, or a list of argument names. The task's arguments are: "
+            f"{', '.join(known)}"
         )
 
 

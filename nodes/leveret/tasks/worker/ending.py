@@ -239,7 +239,11 @@ class Endings:
                 await self._link.send(batch)
             except PublishRefused as error:
                 to = ", ".join(sorted({one.routing_key for one in batch.messages}))
-                log.warning("could not send follow-up tasks to %s yet; trying again: %s", to, error)
+                log.warning(
+                    "could not send follow-up tasks yet (routing keys: %s); trying again: %s",
+                    to,
+                    error,
+                )
             else:
                 return
             await self._holding.wait(wait_s)

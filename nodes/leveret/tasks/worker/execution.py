@@ -279,7 +279,9 @@ class Execution:
             raise
         except Exception as error:
             log.exception(
-                "the follow-up tasks of task %s will not run, because they are invalid", name
+                "the worker could not prepare the follow-ups of task %s (callbacks, chain or "
+                "chord), so they will not run",
+                name,
             )
             request.callbacks = request.errbacks = request.chain = request.chord = None
             failed = ended if ended.is_failure else Ended(states.FAILURE, error)

@@ -84,8 +84,8 @@ class Keys:
                     await self._link.send(marked(key, id_, RENEWED_MS))
                 except ClientError as error:
                     log.info(
-                        "could not renew the unique key that blocks duplicates of task %s; trying "
-                        "again: %s",
+                        "could not extend the duplicate protection (unique key) for task %s; "
+                        "trying again: %s",
                         id_,
                         error,
                     )
@@ -109,8 +109,8 @@ class Keys:
                 await self._link.send(marked(str(request.headers[HEADER]), request.id, for_ms))
             except ClientError as error:
                 log.info(
-                    "could not extend the lifetime of the unique key of task %s, so the key may "
-                    "expire too soon: %s",
+                    "a duplicate of task %s may be accepted before its retry, because the worker "
+                    "could not renew the task's unique key: %s",
                     request.id,
                     error,
                 )

@@ -49,8 +49,8 @@ async def postpone(
             await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     except ClientError as error:
         log.info(
-            "could not hand task %s back to the broker to wait until it is due. The task waits in "
-            "this worker instead: %s",
+            "task %s is not due yet, and could not be handed back to the broker. It waits in this "
+            "worker instead: %s",
             request.id,
             error,
         )

@@ -40,9 +40,9 @@ def bounds(most: object, least: object = 1) -> Bounds:
         found = Bounds(0, 1)
     if not found.least <= found.most <= PLACES_MAX:
         raise ImproperlyConfigured(
-            f"autoscale cannot be {most},{least}. Write two whole numbers as MAXIMUM,MINIMUM, "
-            f"such as 10,3. The maximum must be from 1 to {PLACES_MAX}, and must not be below the "
-            "minimum"
+            f"the autoscale value '{most},{least}' is invalid. Write two whole numbers as "
+            f"MAXIMUM,MINIMUM, such as 10,3. The maximum must be from 1 to {PLACES_MAX}, and must "
+            "not be below the minimum"
         )
     return found
 

@@ -68,8 +68,8 @@ class Together(Generic[T]):
             except ClientError as error:
                 if isinstance(error, NotFound) or trio.current_time() > deadline:
                     log.warning(
-                        "some tasks may run twice, because the worker could not check whether "
-                        "they have already run: %s",
+                        "the worker could not ask the broker which tasks have already run, so "
+                        "some tasks may run twice: %s",
                         error,
                     )
                     return {}

@@ -108,8 +108,9 @@ class Worker(Controlled):
         )
         if pool == PROCESSES and processes is None:
             raise ImproperlyConfigured(
-                "the worker does not know which module contains the app, so its processes cannot "
-                "import the app. Pass the module's name, for example app_name='proj'"
+                "the worker's processes cannot import the app, because the worker does not know "
+                "which module contains it. Pass that module as app_name, for example Worker(app, "
+                "app_name='proj')"
             )
         named = [app.routes.queue(name) for name in queues or ()]
         super().__init__(

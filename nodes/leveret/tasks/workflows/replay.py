@@ -101,8 +101,9 @@ class Replay:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                "the code no longer matches the run's history. In the history, the run stopped "
-                f"waiting for step {step.place} at this point. The current code keeps waiting"
+                "the code no longer matches the run's history. In the history, a signal or a "
+                f"cancellation ended the wait for step {step.place}. The current code keeps "
+                "waiting for that step"
             )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None

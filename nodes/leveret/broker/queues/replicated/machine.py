@@ -572,7 +572,9 @@ class ShardMachine:
         """
         version, dropped, queues = msgpack.unpackb(state, use_list=False)
         if version > VERSION:
-            raise NewerFormat("this program cannot read a snapshot of queues", version, VERSION)
+            raise NewerFormat(
+                "this version of Leveret cannot read a snapshot of queues", version, VERSION
+            )
         self.dropped = dict(dropped)
         self.queues = {wire[0]: QueueState.from_wire(wire) for wire in queues}
         self.grouped = {uid for uid, one in self.queues.items() if one.stream and one.stream.groups}

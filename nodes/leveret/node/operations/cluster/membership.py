@@ -131,7 +131,7 @@ def _check_asked(node: Node, names: Mapping[int, str], *, asked: NodeId) -> None
         raise ControlError(
             "refused",
             f"{node.name} cannot remove itself",
-            remedy=f"run this command on the machine of {' or '.join(others)}",
+            remedy=f"run this command on another node: {' or '.join(others)}",
         )
 
 
@@ -147,21 +147,22 @@ def _check_majority(
         stopped = _named(others - up, names)
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed now. Only {len(others & up)} of the {len(others)} "
-            "other nodes can be reached, but a majority of them must be running",
+            f"{node.name} cannot be removed now, because a majority of the other nodes must be "
+            f"running. Only {len(others & up)} of the {len(others)} other nodes can be reached",
             remedy=(
-                f"start {stopped} first. If a node is lost for good, remove the lost node instead"
+                f"start {stopped} first. If a stopped node is lost for good, remove that node "
+                f"before {node.name}"
             ),
         )
     if not is_led and 2 * len(voters & up) <= len(voters):
         down = _named(voters - up, names)
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed while {down} is down. A removal needs the agreement "
-            f"of more than half of the {len(voters)} voting nodes",
+            f"{node.name} cannot be removed while {down} is down. A majority of the {len(voters)} "
+            "voting nodes must agree to a removal",
             remedy=(
-                f"start {down} again, and then remove {node.name}. If half of the nodes are lost"
-                " for good, see `leveret ctl cluster survive --help`"
+                f"start {down} again, and then repeat this command. If half of the nodes are lost "
+                "for good, see `leveret ctl cluster survive --help`"
             ),
         )
 
@@ -272,12 +273,12 @@ def _token(parts: NodeParts) -> bytes:
     if token is None or parts.endpoints.peers is None:
         raise ControlError(
             "unavailable",
-            f"other nodes cannot join {parts.identity.name}, because it has no port for their "
-            "connections",
+            f"other nodes cannot join {parts.identity.name}, because it does not listen for "
+            "connections from other nodes",
             remedy=(
-                "start the node again with --peer-listen HOST:25672; it keeps its data. Replace "
-                "HOST with an address that the other nodes can reach. If they all run on this "
-                "machine, use 127.0.0.1"
+                "start the node again with --peer-listen HOST:25672. HOST is an address that the "
+                "other nodes can reach, or 127.0.0.1 if they all run on this machine. The node "
+                "keeps its data"
             ),
         )
     return token

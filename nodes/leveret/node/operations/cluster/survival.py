@@ -35,8 +35,8 @@ async def cluster_survive(
     if voters <= {me.node}:
         raise ControlError(
             "refused",
-            f"{me.name} can already work without the other nodes, because it is the only voting "
-            "node",
+            f"this command is not needed: {me.name} is the only voting node, so it can already "
+            "work without the other nodes",
             remedy="if `leveret ctl cluster status` still lists lost nodes, remove them with "
             "`leveret ctl cluster remove`",
         )
@@ -45,12 +45,12 @@ async def cluster_survive(
         reachable = " and ".join(up)
         raise ControlError(
             "refused",
-            f"this command would split the cluster in two, because {reachable} can still be "
-            "reached and would stay in the old cluster",
+            "this command would split the cluster in two, because this node can still reach "
+            f"{reachable}",
             remedy=(
-                "use this command only if at least half of the nodes are lost. Choose one of the "
-                "surviving nodes to keep, and stop the others first. They can join again later "
-                "with empty data folders"
+                "use this command only if at least half of the nodes are lost. It keeps just one "
+                "node, so stop all other nodes first. They can join again later with empty data "
+                "folders"
             ),
         )
     if not parts.replicas.are_voters([me.node]):
