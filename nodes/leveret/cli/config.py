@@ -70,7 +70,7 @@ def reference_page() -> str:
 _HEADER = f"""\
 # Configuration
 
-This page is printed by `leveret config reference`.
+To read this page in a terminal, run `leveret config reference`.
 
 You can set a value in a TOML file, in an environment variable or with an option.
 An environment variable overrides the TOML file, and an option overrides both.

@@ -66,7 +66,7 @@ async def show_sessions(call: Call, name: str) -> object:
 async def close_connections(call: Call, name: str | None = None) -> None:
     """Close every connection that matches the path.
 
-    If you set the header `x-reason`, the client receives its text as the reason.
+    To tell the disconnected clients why, put a reason in the request header `x-reason`.
     """
     _check_user(call, "administrator")
     reason = call.request.headers.get("x-reason") or CLOSED_BY_USER

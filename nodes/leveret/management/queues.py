@@ -107,7 +107,10 @@ async def show_queue(call: Call, vhost: str, queue: str) -> Shown:
 
 @route("GET /api/queues/{vhost}/{queue}/history")
 async def show_queue_past(call: Call, vhost: str, queue: str) -> Shown:
-    """Show a queue's message statistics for the last 15 minutes, like `/history`."""
+    """Show a queue's message statistics for the last 15 minutes.
+
+    The format is the same as for the whole cluster (`GET /history`).
+    """
     past = await call.ask(queue_past, vhost=vhost, queue=queue)
     samples, every_s = past.samples, PAST_EVERY_MS / 1000
 

@@ -128,11 +128,11 @@ class NodeSection:
         1,
         "Number of processes that the node runs. The processes share the node's ports. Each"
         " process is a member of the cluster and has its own data. Before you lower the number,"
-        " remove the extra processes from the cluster. The node refuses to start while they are"
-        " still members, and tells you what to do. `auto` starts one process per CPU, but never"
-        " reduces the number of processes. Each process gets an equal share of the following"
-        " limits: `node.memory_watermark`, `limits.connections`, `limits.unauthenticated` and"
-        " `limits.in_flight_bytes_total`.",
+        " remove the extra processes from the cluster. Otherwise, the node refuses to start, and"
+        " tells you what to do. `auto` starts one process per CPU. If the node already has more"
+        " processes than CPUs, `auto` keeps them all. Each process gets an equal share of the"
+        " following limits: `node.memory_watermark`, `limits.connections`,"
+        " `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
         within=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
@@ -211,8 +211,8 @@ class AmqpSection:
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
         "Addresses that the node announces to clients that don't use TLS. You need this setting if"
-        " clients can't reach the addresses in `listen`. For example, the node may be in a"
-        " container, be behind a load balancer, or listen on `0.0.0.0`.",
+        " clients can't reach the addresses in `listen`. Typical cases are a container, a load"
+        " balancer, or a node that listens on `0.0.0.0`.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -374,8 +374,8 @@ class ProcessorsSection:
         (),
         "Hosts that processors can send web requests to. You can list host names, patterns such as"
         " `*.example.com`, IP addresses and networks. Without a port, an entry allows ports 80 and"
-        " 443. A host name allows only public IP addresses. If the host has a private address,"
-        " list both its name and its address. A processor that needs an unlisted host pauses until"
+        " 443. If a listed name resolves to a private IP address, the node blocks the request"
+        " unless you also list that address. A processor that needs an unlisted host pauses until"
         " you add the host. The list must be the same on all nodes.",
     )
 
@@ -473,7 +473,7 @@ class StorageSection:
 
 @dataclass(frozen=True, kw_only=True)
 class ConsensusSection:
-    """How queues are replicated. A Raft group is a set of nodes that store the same queues."""
+    """How queues are replicated. A Raft group is a set of queues that are replicated together."""
 
     shards: int = INTEGER(
         8,
@@ -486,8 +486,8 @@ class ConsensusSection:
         3,
         "Number of replicas of each queue. Use the same number on all nodes. A queue never has"
         " more replicas than the cluster has nodes. Users, exchanges and other definitions are"
-        " stored on every node. Changes to the definitions need a vote. In a cluster of more than"
-        " four nodes, at least five nodes take part in this vote.",
+        " stored on every node. This setting also decides how many nodes vote on changes to the"
+        " definitions. But a cluster of five or more nodes always has at least five voters.",
         within=(1, 7),
     )
     replace_after_s: float = SECONDS(
@@ -507,8 +507,8 @@ class ConsensusSection:
     )
     heartbeat_s: float = SECONDS(
         0.1,
-        "How often an idle leader sends a heartbeat to the other nodes of its Raft group. The value"
-        " must be less than half of `election_timeout_min_s`.",
+        "Time between heartbeats. Heartbeats show the nodes of a Raft group that their leader is"
+        " still alive. The value must be less than half of `election_timeout_min_s`.",
         within=(0.01, 10),
     )
     election_timeout_min_s: float = SECONDS(
@@ -574,9 +574,9 @@ class LimitsSection:
         " cluster has stored it.",
         within=(64 * KIB, GIB),
         at_limit="At the limit, the node stops reading from the connection until some of the"
-        " messages are stored. Nothing is lost. A connection's uncommitted transactions have a"
-        " separate limit of the same size. If they exceed it, the node closes the channel that"
-        " tries to publish more.",
+        " messages are stored. Nothing is lost. A connection's uncommitted transactions are"
+        " counted separately. If their total size exceeds the limit, the node closes the channel"
+        " that tries to publish more.",
     )
     consumer_timeout_s: float = SECONDS(
         0.0,
@@ -592,9 +592,9 @@ class LimitsSection:
         "Like `in_flight_bytes`, but for all connections of this node together.",
         within=(MIB, 64 * GIB),
         at_limit="At the limit, the node stops reading from publishers until a quarter of this"
-        " space is free again. Consumers keep running. Partly received messages have a separate"
-        " limit of the same size. When that limit is reached, the node receives only one message"
-        " at a time.",
+        " space is free again. Consumers keep running. Partly received messages are counted"
+        " separately. If they alone reach the limit, their connections take turns: the node"
+        " finishes reading one message before it continues with the next.",
     )
 
 

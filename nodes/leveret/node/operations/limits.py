@@ -117,7 +117,7 @@ async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -
 async def clear_user_limits(
     parts: NodeParts, user: str, limit: Literal["max-connections", "max-channels", "all"]
 ) -> Outcome:
-    """Remove the limit on the connections or channels of USER (`all` removes both).
+    """Remove a limit of USER: specify `max-connections`, `max-channels`, or `all` for both.
 
     Examples:
       leveret ctl clear_user_limits till max-channels
