@@ -187,7 +187,7 @@ async def set_policy(
 set_policy.also(
     "set_operator_policy",
     said='operator policy "{name}" was set',
-    text="""Set an operator policy, whose limits no ordinary policy can exceed.
+    text="""Set an operator policy, which caps the limits in ordinary policies.
 
     An operator policy applies in addition to the normal one, and the smaller number wins. It
     can set delivery-limit, expires, max-length, max-length-bytes, message-ttl, overflow and
