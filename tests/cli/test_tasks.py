@@ -270,7 +270,7 @@ def test_beat_names_settings_without_effect_and_a_handler_may_end_its_start(farm
 
     assert 3 == found.returncode
     assert "the setting worker_lost_wait has no effect in Leveret" in found.stderr
-    assert "the start-up is cancelled" in found.stderr
+    assert "the worker or scheduler will not start" in found.stderr
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def test_a_mounted_disk_is_refused_before_anything_is_copied(
     monkeypatch.setattr(Path, "is_mount", lambda path: path.name == "disk")
     (tmp_path / "disk").mkdir()
 
-    with pytest.raises(BadConfiguration, match="new folder inside the mount point"):
+    with pytest.raises(BadConfiguration, match="because it is a mount point"):
         command.backup.callback(
             folder=tmp_path / "disk", data_dir=tmp_path, node_name=None, as_json=False
         )

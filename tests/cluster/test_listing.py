@@ -318,7 +318,7 @@ def test_a_list_of_no_virtual_host_says_so(verb: str, cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("pid", "text"),
     [
-        ("17", "there is no connection '17'; the pid of a connection looks like node-1.17"),
+        ("17", "there is no connection '17'; a connection ID looks like node-1.17"),
         ("node-1.x", "there is no connection"),
         ("node-9.1", "there is no node 'node-9'; the nodes are: node-1, node-2, node-3"),
         ("node-1.999999", "no connection node-1.999999"),

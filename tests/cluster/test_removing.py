@@ -41,7 +41,7 @@ def test_one_of_two_nodes_goes_on_alone_when_the_other_is_lost(pair: Cluster) ->
     folder = str(data_of(pair[0]))
     refused = ctl("cluster", "survive", "--yes", "--data-dir", folder)
     assert 6 == refused.returncode
-    assert "can still reach node-2" in refused.stderr
+    assert "are still running: node-2" in refused.stderr
     pair[1].kill()
     while ask_once(data_of(pair[0]), "cluster status", ClusterStatus).nodes[1].is_up:
         pass

@@ -38,7 +38,7 @@ async def test_a_falling_term_is_refused() -> None:
     log = await filled(1)
     log.append(b"", 2, 4)
 
-    with pytest.raises(LogViolation, match="term 3"):
+    with pytest.raises(LogViolation, match=r"term \(3\) is lower"):
         log.append(b"", 3, 3)
 
 

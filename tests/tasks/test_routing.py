@@ -73,7 +73,7 @@ def test_missing_queues_are_made_unless_they_must_not(app):
 def test_what_is_no_route_is_refused_in_words(app):
     app.conf.task_routes = [7]
 
-    with pytest.raises(ImproperlyConfigured, match="a dictionary, a function or a pair, not 7"):
+    with pytest.raises(ImproperlyConfigured, match=r"a \(task name, options\) pair, not 7"):
         where(app, "farm.add")
 
 

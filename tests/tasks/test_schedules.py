@@ -245,7 +245,7 @@ def test_schedules_travel():
         begin = datetime(2030, 1, 1, tzinfo=UTC)
         assert ticks(one, begin, 3) == ticks(found, begin, 3)
 
-    with pytest.raises(ImproperlyConfigured, match="cannot add the schedule"):
+    with pytest.raises(ImproperlyConfigured, match="Define this schedule in beat_schedule"):
         to_wire(type("Own", (BaseSchedule,), {})())
 
 

@@ -252,7 +252,7 @@ def test_a_handler_of_a_start_may_decide_that_there_is_none(caplog):
     finally:
         signals.celeryd_init.disconnect(leave)
 
-    assert "the start-up is cancelled" in caplog.text
+    assert "the worker or scheduler will not start" in caplog.text
 
 
 async def test_a_worker_with_threads_is_a_process_for_tasks(app, leveret_worker):

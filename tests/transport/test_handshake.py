@@ -256,15 +256,17 @@ def hello_payload(**changes: object) -> dict[str, object]:
         (
             hello_payload(version=3, oldest=2),
             (
-                "the two nodes have no protocol version in common. One supports versions 2 "
-                "to 3, and the other 1 to 1. Upgrade Leveret on the older node"
+                "the two nodes have no protocol version in common. The older node supports "
+                "versions up to 1, but the newer node needs at least version 2. "
+                "Upgrade Leveret on the older node"
             ),
         ),
         (
             hello_payload(version=0, oldest=0),
             (
-                "the two nodes have no protocol version in common. One supports versions 0 "
-                "to 0, and the other 1 to 1. Upgrade Leveret on the older node"
+                "the two nodes have no protocol version in common. The older node supports "
+                "versions up to 0, but the newer node needs at least version 1. "
+                "Upgrade Leveret on the older node"
             ),
         ),
         (hello_payload(version="1"), "field version .* is malformed"),
@@ -300,7 +302,7 @@ def test_a_newer_node_that_still_speaks_our_protocol_is_welcome() -> None:
         (struct.pack("<I", 3) + b"\xc1\xc1\xc1", "not valid MessagePack"),
         (
             struct.pack("<I", 4) + b"\x92\xa1a\x01",
-            "the type a, but this node expected the type #hello",
+            "expected #hello, but received a",
         ),
         (
             b"\x16\x03\x01\x02\x00\x01\x00",

@@ -403,7 +403,7 @@ async def test_without_the_authoritys_key_a_member_says_who_can_admit(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=r"does not have the file ca\.key\. Join through a.* ca\.pem"
+            Refused, match=r"its file ca\.key is missing\. Copy .* ca\.pem, or join through a"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()

@@ -303,8 +303,8 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
         nursery.cancel_scope.cancel()
 
     why = (
-        f"node {old.node} was started with an old data folder: the cluster has already seen this "
-        "node run with newer data. Start the node with its newest data folder, or with an empty "
+        f"node {old.node} was started with an old data folder. It has run with newer "
+        "data before. Start the node with its newest data folder, or with an empty "
         "folder"
     )
     assert {
@@ -328,7 +328,7 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         await start(nursery, older)
         with trio.fail_after(30):
             while not any(
-                "was started with an old data folder: the cluster has already seen" in reason(r)
+                "was started with an old data folder. It has run with newer" in reason(r)
                 for r in caplog.records
             ):
                 await trio.lowlevel.checkpoint()
@@ -535,8 +535,8 @@ async def test_a_program_that_is_too_old_is_refused_in_words_on_both_sides(
 
     told = {reason(record) for record in caplog.records if "format 2" in reason(record)}
     text = (
-        "the cluster's data has format 2, but leveret test can read only formats up to "
-        "1; install the version that the other nodes have"
+        "one of the nodes runs leveret test, which is too old. It can read only formats up to 1, "
+        "but the cluster's data has format 2. Upgrade it to the version that the other nodes have"
     )
     assert {
         f"this node refused the connection: {text}",

@@ -328,7 +328,7 @@ async def test_nothing_is_said_to_a_peer_off_loopback_without_tls(
         assert all(not acceptor.incoming.data for _, acceptor in net.connections)
         nursery.cancel_scope.cancel()
     (said,) = [reason(r) for r in caplog.records]
-    assert "refused a connection with 10.0.0.9" in said
+    assert "cannot talk to 10.0.0.9" in said
 
 
 async def test_the_lower_id_dials_only_to_hear_why_nobody_does(

@@ -116,7 +116,8 @@ class CatalogMachine:
             raise ValueError("the data is not a snapshot of the cluster's catalog")
         if state[0] > SNAPSHOT_VERSION:
             raise NewerFormat(
-                "this version of Leveret cannot read a snapshot of the cluster's catalog",
+                "the saved snapshot of the cluster's definitions is too new for this version of "
+                "Leveret",
                 state[0],
                 SNAPSHOT_VERSION,
             )

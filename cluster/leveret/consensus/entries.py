@@ -179,7 +179,7 @@ def decode_entry(payload: bytes | memoryview, *, newest: int = NEWEST) -> Entry:
         version, stamp_ms, count = _ENTRY.unpack_from(payload)
         if version > FORMATTED + newest:
             raise NewerFormat(
-                "this version of Leveret cannot read an entry of the Raft log",
+                "an entry of the Raft log is too new for this version of Leveret",
                 version - FORMATTED,
                 newest,
             )

@@ -177,9 +177,9 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                "cannot go back to an earlier Raft term, or change a vote within a term. The log "
-                f"has term {self.term} (vote: {self.voted_for}), and was asked to save term "
-                f"{term} (vote: {voted_for})"
+                f"cannot save Raft term {term} (vote: {voted_for}), because the log already has "
+                f"term {self.term} (vote: {self.voted_for}). The term must never decrease, and a "
+                "vote must not change within a term"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1
@@ -446,8 +446,8 @@ class GroupLog:
         """Put an entry behind the last one; return its record."""
         if self.last_index >= self.first_index and term < self.table.terms[-1]:
             raise self._violation(
-                f"cannot append entry {index} with term {term}, because the last entry has the "
-                f"higher term {self.table.terms[-1]}"
+                f"cannot append entry {index}, because its Raft term ({term}) is lower than the "
+                f"previous entry's term ({self.table.terms[-1]})"
             )
         if term > _TERM_MAX or len(command) > PAYLOAD_BYTES_MAX:
             raise self._violation(

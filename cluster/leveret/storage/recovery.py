@@ -150,8 +150,8 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
             raise CorruptJournal(
                 reader.name,
                 0,
-                "this journal file is empty or damaged: it contains no valid record. It must have "
-                "contained records once, because a newer journal file exists",
+                "this journal file has lost its records: it is empty or damaged. A crash during "
+                "a write cannot be the cause, because a newer journal file exists",
             )
         disk.remove(reader.name)
     return None
@@ -195,8 +195,8 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            "the file is damaged here. The damage happened after the data was safely on disk, so "
-            f"an interrupted write is not the cause. The first {size} bytes had been synced",
+            "the file is damaged at this offset. A crash during a write cannot be the cause, "
+            f"because the first {size} bytes were already safely on disk",
         )
 
 

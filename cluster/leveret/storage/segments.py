@@ -216,8 +216,7 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        "the file is damaged here. The damage happened after the data was safely "
-                        f"on disk, so an interrupted write is not the cause. The first {durable} "
-                        "bytes had been synced",
+                        "the file is damaged at this offset. A crash during a write cannot be "
+                        f"the cause, because the first {durable} bytes were already safely on disk",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

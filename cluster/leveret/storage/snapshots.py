@@ -101,8 +101,8 @@ class Snapshots:
         if damaged or log_first_index > 1:
             what = f"is damaged ({', '.join(damaged)})" if damaged else "is missing"
             raise CorruptSnapshot(
-                f"the snapshot of Raft group {group} {what}. The node needs it to restore the "
-                f"group's older data, because the log only starts at entry {log_first_index}"
+                f"cannot restore Raft group {group}, because its snapshot {what}. The log alone "
+                f"is not enough: it starts at entry {log_first_index}"
             )
         return None
 

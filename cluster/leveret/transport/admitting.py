@@ -167,9 +167,8 @@ class Admitter:
         if not self._tls.authority_key.exists():
             raise Refused(
                 f"node {self._party.identity.node} cannot sign certificates for new nodes, "
-                f"because it does not have the file {self._tls.authority_key.name}. Join through "
-                "a node that has this file. Or copy the file from such a node to node "
-                f"{self._party.identity.node}, next to ca.pem"
+                f"because its file {self._tls.authority_key.name} is missing. Copy that file into "
+                "the folder that holds its ca.pem, or join through a node that has the file"
             )
         try:
             load_public_key(request.public_key)

@@ -104,8 +104,8 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         raise refusal(payload)
     if channel not in channels:
         raise Refused(
-            f"the other side sent a message of the type {_printable(channel)}, but this node "
-            f"expected the type {' or '.join(channels)}"
+            "unexpected message while two nodes were connecting: expected "
+            f"{' or '.join(channels)}, but received {_printable(channel)}"
         )
     return Opening(channel, payload, body)
 
@@ -154,8 +154,9 @@ def check_format(software: str, newest: int, agreed: int) -> None:
     """
     if newest < agreed:
         raise Refused(
-            f"the cluster's data has format {agreed}, but {software} can read only formats up "
-            f"to {newest}; install the version that the other nodes have"
+            f"one of the nodes runs {software}, which is too old. It can read only formats up "
+            f"to {newest}, but the cluster's data has format {agreed}. Upgrade it to the version "
+            "that the other nodes have"
         )
 
 
@@ -187,9 +188,9 @@ class Fields:
         version, oldest = self.integer("version"), self.integer("oldest")
         if oldest > VERSION or version < OLDEST:
             raise Refused(
-                "the two nodes have no protocol version in common. One supports versions "
-                f"{oldest} to {version}, and the other {OLDEST} to {VERSION}. Upgrade Leveret on "
-                "the older node"
+                "the two nodes have no protocol version in common. The older node supports "
+                f"versions up to {min(version, VERSION)}, but the newer node needs at least "
+                f"version {max(oldest, OLDEST)}. Upgrade Leveret on the older node"
             )
         return version, oldest
 

@@ -99,8 +99,8 @@ class Peers:
         """
         if identity.cluster != credentials.cluster:
             raise TransportError(
-                f"this node belongs to the cluster {identity.cluster!r}, but the token and "
-                f"certificates in its data folder are for the cluster {credentials.cluster!r}"
+                "the token and certificates in the data folder are for the wrong cluster. They "
+                f"are for {credentials.cluster!r}, but this node belongs to {identity.cluster!r}"
             )
         self.up: frozenset[NodeId] = frozenset()
         """The nodes reported up and not yet down."""
@@ -381,8 +381,8 @@ class Peers:
         if self._notices.is_news("strangers", "too many"):
             count = len(self._strangers)
             log.warning(
-                "this node's port for other nodes has too many connections that have not logged "
-                "in yet. The node closes the oldest of them",
+                "too many connections are waiting to log in on the cluster port. To make room, "
+                "this node closes the oldest one",
                 extra={"count": count},
             )
         until = min(self._strangers, key=lambda one: (self._strangers[one], one.deadline))
@@ -494,7 +494,7 @@ class Peers:
         wire = plain(socket)
         if not is_loopback(wire.remote.host):
             raise TransportError(
-                f"refused a connection with {wire.remote.host}, because connections between "
+                f"this node cannot talk to {wire.remote.host}, because connections between "
                 "machines need TLS. To use TLS, give this node its certificate files: ca.pem, "
                 "node.pem and node.key"
             )
@@ -512,8 +512,8 @@ class Peers:
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder: the cluster has already "
-                "seen this node run with newer data. Start the node with its newest data folder, "
+                f"node {they.node} was started with an old data folder. It has run with newer "
+                "data before. Start the node with its newest data folder, "
                 "or with an empty folder"
             )
         check_format(they.software, they.newest_format, self._agreed_format())

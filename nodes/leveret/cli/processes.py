@@ -204,17 +204,17 @@ class Processes:
                 return False
             if member.number > 1:
                 log.warning(
-                    "each process of this node is a cluster member, and one of them was removed "
-                    "from the cluster. Its data folder is now being deleted",
+                    "one of this node's processes was removed from the cluster. The node now "
+                    "deletes the data folder of that process",
                     extra={"number": member.number},
                 )
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "process 1 of this node was removed from the cluster, and can only join again "
-                    "with an empty data folder. Do not empty the folder yet: the node's other "
-                    "processes keep their data inside it. Remove them from the cluster too, then "
-                    "start the node with an empty data folder"
+                    "process 1 of this node was removed from the cluster. Do not empty its data "
+                    "folder yet, because the node's other processes keep their data inside it. "
+                    "To let process 1 join again, first remove the other processes from the "
+                    "cluster too. Then start the node with an empty data folder"
                 )
             return True
         return False
@@ -328,7 +328,11 @@ async def _run(
             check()
         except Failure as error:
             reason = error.format_message()  # its stack would say no more
-            log.error("could not restart the processes", extra={"reason": reason})  # noqa: TRY400
+            log.error(  # noqa: TRY400
+                "did not restart this node's processes after SIGHUP, because the configuration "
+                "has an error",
+                extra={"reason": reason},
+            )
         else:
             processes.renew()
 

@@ -162,7 +162,7 @@ def history(workflow: str, id_: str) -> str:
     if not 0 < len(id_.encode()) <= room or not id_.isprintable():
         raise ValueError(
             f"{id_[:NAME_BYTES_MAX]!r} is not a valid run ID for the workflow {workflow}. An ID "
-            f"must have 1 to {room} bytes of printable text"
+            f"must be 1 to {room} bytes long, and contain only printable characters"
         )
     return name
 

@@ -254,7 +254,8 @@ class Decoder:
         if (name, level) not in {(b"MQIsdp", 3), (b"MQTT", 4), (b"MQTT", V5)}:
             raise MqttError(
                 Reason.UNSUPPORTED_PROTOCOL_VERSION,
-                f"the protocol {name[:16]!r} with level {level} is not supported",
+                "the client asked for an MQTT version that is not supported (protocol name "
+                f"{name[:16]!r}, version number {level}). Use MQTT 3.1, 3.1.1 or 5",
             )
         self.level = level
         flags, keep_alive_s = reader.number(1), reader.number(2)

@@ -258,8 +258,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             if not self._client.expiry_s:
                 raise MqttError(
                     Reason.PROTOCOL_ERROR,
-                    "DISCONNECT cannot set a session expiry interval, because the interval in "
-                    "CONNECT was missing or 0",
+                    "the client set a session expiry interval in DISCONNECT. MQTT allows this "
+                    "only if the client also set an interval above 0 in CONNECT",
                 )
             if expiry:
                 self._client.expire_after(min(expiry, self._expiry_max_s))

@@ -253,8 +253,8 @@ class MqttSession:
                 if trio.current_time() > deadline_s:
                     raise MqttError(
                         Reason.SERVER_UNAVAILABLE,
-                        "the client cannot resume its session, because its previous connection is "
-                        "still using the session. The client should connect again later",
+                        "the client cannot resume its session yet, because an earlier connection "
+                        "is still using it. The client should connect again later",
                     ) from None
                 await trio.sleep(ASK_AGAIN_S)
                 self._clients.tell_others(self._vhost, self.client_id)

@@ -150,8 +150,8 @@ class Wills:
                 await work()
             except Exception:
                 log.exception(
-                    "an error in Leveret prevented a client's will message from being "
-                    "published; please report the stack trace"
+                    "could not publish a client's will message because of an error in "
+                    "Leveret; please report the stack trace"
                 )
 
         self._start(run)
@@ -189,8 +189,7 @@ class Wills:
         except CatalogTimeout:
             return  # it is this node that is cut off
         log.info(
-            "another node was lost, so this node publishes the Last Will messages of that node's "
-            "MQTT clients",
+            "publishing the Last Will messages of MQTT clients that were connected to a lost node",
             extra={"node": node},
         )
         for (vhost, _), will in wills.items():

@@ -150,8 +150,8 @@ class AggregateActor(ProcessorActor):
                 plan = msgspec.json.decode(Record(octets).body, type=list[Planned])
             except msgspec.DecodeError:
                 log.warning(
-                    "a processor could not read which messages it has already aggregated, so it "
-                    "might aggregate some of them again",
+                    "a processor could not read its saved progress, so it might aggregate some "
+                    "messages twice",
                     extra=place.told,
                 )
                 return

@@ -247,8 +247,8 @@ class WebHook(Web, frozen=True, kw_only=True, tag="web-hook"):
         super().check()
         if self.dest_queue is not None or self.dest_exchange is not None:
             raise DefinitionError(
-                "a web hook cannot have a destination: to publish the service's answers, use the "
-                "type web-call"
+                "a web hook cannot have dest-queue or dest-exchange, because it publishes "
+                "nothing. To publish the service's answers, use the type web-call"
             )
         if self.secret is not None:
             key_of(self.secret)

@@ -88,9 +88,9 @@ class Expression:
         """Whether its text says more than where to look."""
         if self.growth > GROWTH_MAX:
             raise ExpressionError(
-                f"the expression {text!r} might produce a result {self.growth} times as large as "
-                f"the message. The limit is {GROWTH_MAX} times the size of the message, so use a "
-                "simpler expression"
+                f"the result of the expression {text!r} might be too large: up to {self.growth} "
+                f"times the size of the message. The limit is {GROWTH_MAX} times. Use a simpler "
+                "expression"
             )
 
     def of(self, message: Any, size_bytes: int) -> Any:  # noqa: ANN401 - a value of JSON

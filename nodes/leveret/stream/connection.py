@@ -284,8 +284,7 @@ class StreamConnection(OneChannelConnection[None]):
         ):
             raise Refused(
                 Code.PRECONDITION_FAILED,
-                "another publisher on this connection already uses this name (publisher "
-                "reference) for the same stream",
+                "this connection already has a publisher with the same name on this stream",
             )
 
         def declare() -> None:

@@ -93,8 +93,8 @@ class _Several(Signature):
     @property
     def type(self) -> Task[..., Any, Any]:
         raise ImproperlyConfigured(
-            f"a {self.task} signature has no attribute 'type', because it combines several tasks. "
-            "Only the signature of a single task has this attribute"
+            "this signature has no attribute 'type', because it combines several tasks "
+            f"({self.task}). Only the signature of a single task has this attribute"
         )
 
 

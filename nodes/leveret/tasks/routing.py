@@ -407,7 +407,8 @@ def _router(written: Any) -> Router:
         return by_names([(written[0], written[1])])
     except (TypeError, IndexError, KeyError):
         raise ImproperlyConfigured(
-            f"task_routes: a route must be a dictionary, a function or a pair, not {written!r}"
+            "task_routes: a route must be a dictionary, a function or a (task name, options) "
+            f"pair, not {written!r}"
         ) from None
 
 

@@ -491,8 +491,8 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
     if isinstance(written, solar):
         return {"solar": [written.event, written.lat, written.lon]}
     raise ImproperlyConfigured(
-        f"cannot add the schedule {written!r} at run time. Only intervals, crontab(…) and "
-        "solar(…) can be added at run time. Define other schedules in beat_schedule"
+        "only intervals, crontab(…) and solar(…) can be added at run time. Define this schedule "
+        f"in beat_schedule instead: {written!r}"
     )
 
 

@@ -125,8 +125,8 @@ def set_up(
     """
     if conf.task_serializer != NAME or set(conf.accept_content) != {NAME}:
         raise ImproperlyConfigured(
-            "setup_security() needs the app to sign every message and to refuse unsigned ones. "
-            "Set task_serializer='auth' and accept_content=['auth']"
+            "setup_security() works only if the app signs every message and refuses unsigned "
+            "ones. Set task_serializer='auth' and accept_content=['auth']"
         )
     places = {
         "security_key": key or conf.security_key,
@@ -160,9 +160,10 @@ def set_up(
         conf.result_serializer = NAME  # callers read nothing else, either
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
-            "the app would refuse its own results, because it does not accept the serializer "
-            f"{conf.result_serializer!r}. Add that serializer to result_accept_content, or set "
-            "result_serializer='auth' to sign the results"
+            "the app cannot read its own results: result_serializer is "
+            f"{conf.result_serializer!r}, but the app does not accept that serializer. For signed "
+            "results, set result_serializer='auth'. For unsigned results, add the serializer to "
+            "result_accept_content"
         )
 
 

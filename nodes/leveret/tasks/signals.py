@@ -143,8 +143,8 @@ class Signal:
             except (Exception, SystemExit) as error:
                 if self._may_exit and isinstance(error, SystemExit):
                     log.error(  # noqa: TRY400
-                        "the start-up is cancelled, because a handler of the signal %s raised "
-                        "SystemExit: %r",
+                        "the worker or scheduler will not start, because a %s handler raised "
+                        "SystemExit. The handler is %r",
                         self.name,
                         handler,
                     )

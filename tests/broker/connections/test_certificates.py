@@ -141,8 +141,8 @@ def test_a_certificate_without_such_an_alternative_name_names_nobody(
     with pytest.raises(
         LoginRefused,
         match=(
-            r"because the certificate has no matching alternative name; "
-            r"see amqp\.tls_login_san_type and amqp\.tls_login_san_index"
+            r"amqp\.tls_login_san_type and amqp\.tls_login_san_index "
+            r"select a subject alternative name that the certificate does not have"
         ),
     ):
         user_of(shown, LoginFrom(SUBJECT_ALTERNATIVE_NAME, "dns", 1))

@@ -334,5 +334,5 @@ async def test_a_run_whose_history_has_lost_its_start_is_paused(
 
 @pytest.mark.parametrize("id_", ["", "two\nlines", "x" * 250])
 def test_an_id_that_no_queue_can_have_is_refused(cart, id_):
-    with pytest.raises(ValueError, match="bytes of printable text"):
+    with pytest.raises(ValueError, match="only printable characters"):
         cart.start(id_)

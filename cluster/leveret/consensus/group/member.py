@@ -334,9 +334,9 @@ class Member:
     def _take_back(self) -> None:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
-            "several nodes failed at once. Queues with `x-durability: written` may have lost "
-            "their newest messages. This node now resends the messages that its own clients "
-            "published",
+            "several nodes failed at once, so queues with `x-durability: written` may have lost "
+            "their newest messages. To recover what it can, this node resends the messages from "
+            "its own clients",
             extra={"group": self.number},
         )
         self.log.begin_again()

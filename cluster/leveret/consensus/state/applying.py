@@ -116,9 +116,9 @@ class Applied:
         for batch, at in batches:
             if batch.node == self._node and batch.boot > self._boot:
                 raise SafetyViolation(
-                    "this data folder is an outdated copy: the cluster has already seen node "
-                    f"{self._node} run with newer data. Start the node with its newest data "
-                    "folder, or with an empty folder"
+                    f"this data folder is an outdated copy. This node (node {self._node}) has run "
+                    "with newer data before. Start the node with its newest data folder, or with "
+                    "an empty folder"
                 )
             if not self.sessions.admit(batch):
                 continue

@@ -65,7 +65,7 @@ class Manifest:
             version, stamp_ms, size = _HEAD.unpack_from(state)
             if version > VERSION:
                 raise NewerFormat(
-                    "this version of Leveret cannot read the snapshot of a Raft group",
+                    "the snapshot of a Raft group is too new for this version of Leveret",
                     version,
                     VERSION,
                 )

@@ -102,9 +102,9 @@ def _alternative_name(certificate: x509.Certificate, login_from: LoginFrom) -> s
         return str(of_type[login_from.san_index])
     except (x509.ExtensionNotFound, IndexError):
         raise LoginRefused(
-            "cannot take the user name from the client's certificate, because the certificate has "
-            "no matching alternative name; see amqp.tls_login_san_type and "
-            "amqp.tls_login_san_index"
+            "cannot take the user name from the client's certificate. The settings "
+            "amqp.tls_login_san_type and amqp.tls_login_san_index select a subject alternative "
+            "name that the certificate does not have"
         ) from None
 
 

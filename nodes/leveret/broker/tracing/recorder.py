@@ -274,7 +274,7 @@ class Recorder:
                 record(*arguments)
             except Exception:
                 log.exception(
-                    "an error in Leveret prevented the tracing of a message; please report the "
+                    "could not trace a message because of an error in Leveret; please report the "
                     "stack trace"
                 )
         self._why.clear()

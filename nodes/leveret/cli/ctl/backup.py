@@ -58,8 +58,8 @@ def backup(*, folder: Path, data_dir: Path | None, node_name: str | None, as_jso
             )
         if folder.is_mount():  # a finished copy cannot take its place
             raise BadConfiguration(
-                f"the folder {folder} is a mount point, so the finished back-up cannot be renamed "
-                "to it. Choose a new folder inside the mount point"
+                f"cannot write the back-up directly to {folder}, because it is a mount point. "
+                "Choose a new folder inside it"
             )
         folder.parent.mkdir(parents=True, exist_ok=True)
         # Under its name it is whole, or not there.

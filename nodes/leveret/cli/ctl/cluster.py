@@ -282,8 +282,8 @@ async def _let_go_and_remove(folder: Path, node: str, *, is_quiet: bool) -> Remo
             say(f"  {leaving.name} is still needed by {said}")
         if trio.current_time() > give_up_at_s:
             raise NotDone(
-                f"{leaving.name} was not removed within {GONE_WITHIN_S:g} s. It is still needed "
-                f"by {said}. Look at `leveret ctl cluster status`, then try again"
+                f"{leaving.name} was not removed within {GONE_WITHIN_S:g} s, because it is still "
+                f"needed by Raft {said}. Look at `leveret ctl cluster status`, then try again"
             )
         await trio.sleep(LOOK_EVERY_S)
     return await ask_node(folder, "cluster remove", Removed, node=node)
@@ -308,8 +308,8 @@ async def _wait_until_gone(folder: Path, removed: Removed, *, is_quiet: bool) ->
             say(f"{removed.name} has left all groups")
         return
     raise NotDone(
-        f"{removed.name} was removed from the cluster, but has not left all Raft groups within "
-        f"{GONE_WITHIN_S:g} s. It is still a member of groups {' '.join(map(str, said))}. The "
+        f"the removal of {removed.name} has started, but did not finish within {GONE_WITHIN_S:g} "
+        f"s. The node still has to leave these Raft groups: {' '.join(map(str, said))}. The "
         "cluster keeps trying; see `leveret ctl cluster status`"
     )
 

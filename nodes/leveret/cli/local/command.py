@@ -253,8 +253,8 @@ class _Session:
                 await trio.sleep(0.05)
             return
         raise PromiseBroken(
-            f"the cluster did not confirm {STEP_CONFIRMS} messages within {STEP_WITHIN_S:g} s "
-            f"({when}); look at the logs in {self._plan.folder}"
+            f"the cluster confirmed fewer than {STEP_CONFIRMS} messages within {STEP_WITHIN_S:g} "
+            f"s ({when}); look at the logs in {self._plan.folder}"
         )
 
     def _rows(self) -> list[Row]:

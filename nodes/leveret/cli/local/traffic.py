@@ -123,10 +123,11 @@ class Traffic:
         lost = self.ledger.missing(trio.current_time(), after_s=0)
         if lost or self.ledger.invented:
             raise PromiseBroken(
-                f"the consumer did not receive exactly what was sent. {len(lost)} confirmed "
+                "the consumer did not receive exactly what was sent. It received "
+                f"{self.ledger.invented} messages that nobody sent. {len(lost)} confirmed "
                 f"messages did not arrive within {ARRIVES_WITHIN_S:g} s (first missing number: "
-                f"{lost[0] if lost else 'none'}). They are lost, or stuck in the queue 'demo'. "
-                f"Messages that arrived but were never sent: {self.ledger.invented}"
+                f"{lost[0] if lost else 'none'}). Missing messages are lost, or stuck in the "
+                "queue 'demo'"
             )
 
     async def _end(self, role: str, *, within_s: float) -> None:

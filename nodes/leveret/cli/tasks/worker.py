@@ -421,7 +421,9 @@ def _warn(app: App, *, pool: str) -> None:
         if store == DJANGO_DB:
             log.info("results are stored in the broker and in the tables of django-celery-results")
         else:
-            log.info("results are stored in the broker: result_backend=%s has no effect", store)
+            log.info(
+                "result_backend=%s has no effect, because results are stored in the broker", store
+            )
     for name in app.conf.without_effect():
         log.warning("the setting %s has no effect in Leveret", name)
     if pool == "custom":

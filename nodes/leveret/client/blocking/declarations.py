@@ -39,8 +39,8 @@ def _blocking(
             value: T = done.value
             return value
         raise AssertionError(
-            f"{call.__name__}() tried to wait for something other than the broker's answer; "
-            "please report this"
+            f"a bug in Leveret stopped {call.__name__}(): the blocking client reached an `await` "
+            "that it cannot run; please report this"
         )
 
     blocking.__module__ = __name__

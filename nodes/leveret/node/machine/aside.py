@@ -41,7 +41,7 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "could not save a copy of a skipped Raft command. The copy is needed only for a "
-                "bug report",
+                "skipped a Raft command that could not be applied, and could not save it to a "
+                "file. The file is needed only for a bug report",
                 extra={"file": name},
             )

@@ -128,10 +128,9 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"no new node can join yet, because node {node}, one of the cluster's "
-                        "original members, has never started. The cluster cannot register it as "
-                        f"'node-{node}', because another node already has that name. Start the "
-                        "missing node first, then try again"
+                        f"no new node can join yet. First start node {node}, an original member "
+                        "that has never started. The cluster cannot reserve a place for it, "
+                        f"because another node took the name 'node-{node}'"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

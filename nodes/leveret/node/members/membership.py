@@ -356,9 +356,9 @@ def _followed(config: NodeConfig, kept: Membership) -> Membership:
         if _is_given(config, setting) and given != ours:
             origin = config.origin(setting)
             raise MembershipError(
-                f"{setting} is {given} ({origin}), which does not match the data folder. The "
-                f"folder {config.node.data_dir} belongs to node {kept.node} of the cluster "
-                f"{kept.cluster!r}. Correct the setting, or choose another folder with --data-dir"
+                f"the data folder {config.node.data_dir} belongs to node {kept.node} of the "
+                f"cluster {kept.cluster!r}. But {setting} is {given} ({origin}). Correct the "
+                "setting, or choose another folder with --data-dir"
             )
     own = kept.members[kept.node]
     listen = kept.listen
@@ -500,7 +500,7 @@ def _membership(file: _File) -> Membership:
     if file.node not in file.members:
         raise ValueError("the file does not list this node as a member of the cluster")
     if not (is_cluster_id(file.cluster) and file.name):
-        raise ValueError("the member file contains an invalid name for the cluster or the node")
+        raise ValueError("the cluster name in this file is invalid, or the node name is empty")
     read = {
         "listen": None if file.listen is None else parse_address(file.listen),
         "members": {NodeId(node): parse_address(at) for node, at in file.members.items()},

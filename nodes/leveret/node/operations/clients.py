@@ -273,8 +273,8 @@ async def close_connection(
     if not dot or not number.isdecimal():
         raise ControlError(
             "refused",
-            f"there is no connection {pid!r}; the pid of a connection looks like node-1.17",
-            remedy="see the column pid of `leveret ctl list_connections pid name`",
+            f"there is no connection {pid!r}; a connection ID looks like node-1.17",
+            remedy="run `leveret ctl list_connections pid name`; the first column shows the IDs",
         )
     close = partial(
         parts.admin.ask,
@@ -316,7 +316,7 @@ def _no_connection(pid: str) -> ControlError:
     return ControlError(
         "not_found",
         f"no connection {pid}",
-        remedy="see the column pid of `leveret ctl list_connections pid name`",
+        remedy="run `leveret ctl list_connections pid name`; the first column shows the IDs",
     )
 
 

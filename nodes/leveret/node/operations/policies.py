@@ -72,8 +72,8 @@ def _check_effort(model: Model, vhost: str, text: str) -> None:
     if len(hard) == HARD_NAMES_MAX:
         raise ControlError(
             "refused",
-            f"the pattern {text!r} is too slow. Matching it takes too long for the names of at "
-            f"least {HARD_NAMES_MAX} existing queues or exchanges, such as {hard[0]!r}",
+            f"the pattern {text!r} is too slow. It takes too long to match against at least "
+            f"{HARD_NAMES_MAX} existing queue or exchange names. One of them is {hard[0]!r}",
             remedy=(
                 "avoid a repetition inside a repetition: write ^[\\w.]+$ instead of ^(\\w+[.]?)+$"
             ),

@@ -163,9 +163,10 @@ def named(prefix: str, task: str, value: object) -> str:
         text = json.dumps([task, value], sort_keys=True, default=_same)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"cannot build a key from the arguments of the task {task} ({error}). A key can "
-            "contain only plain values, such as strings and numbers. In the task's options, list "
-            "the arguments that form the key, or give a function that returns the key"
+            f"cannot build a key for `unique` or `limit_by` from the arguments of the task {task} "
+            f"({error}). A key can contain only plain values, such as strings and numbers. Set "
+            "the option to a list of the arguments that form the key, or to a function that "
+            "returns the key"
         ) from None
     return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 

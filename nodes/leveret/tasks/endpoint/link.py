@@ -269,8 +269,8 @@ class Link:
                 return
         name = batch.messages[0].routing_key
         raise OperationalError(
-            f"could not send the task. The app declared the queue {name!r} several times, but the "
-            "queue was deleted each time"
+            f"could not send the task, because the queue {name!r} keeps disappearing. Check "
+            "whether another program deletes it, or whether it expires too soon"
         )
 
     async def send_async(self, batch: Batch) -> None:

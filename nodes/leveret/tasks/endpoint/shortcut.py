@@ -65,8 +65,8 @@ class Shortcut:
                 self._address = message.properties.reply_to or ""
         except Exception:
             log.exception(
-                "an error in Leveret prevented the result of a task from being read; please "
-                "report the stack trace"
+                "could not read a task's result because of an error in Leveret; please report "
+                "the stack trace"
             )
 
     def answered(self, message: BaseMessage) -> None:

@@ -240,7 +240,8 @@ class Endings:
             except PublishRefused as error:
                 to = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
-                    "could not send follow-up tasks yet (routing keys: %s); trying again: %s",
+                    "could not send a task's result or the tasks that follow it (routing keys: "
+                    "%s); trying again. Reason: %s",
                     to,
                     error,
                 )

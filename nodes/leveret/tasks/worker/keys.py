@@ -84,8 +84,7 @@ class Keys:
                     await self._link.send(marked(key, id_, RENEWED_MS))
                 except ClientError as error:
                     log.info(
-                        "could not extend the duplicate protection (unique key) for task %s; "
-                        "trying again: %s",
+                        "could not renew the unique key of task %s; trying again. Reason: %s",
                         id_,
                         error,
                     )
@@ -109,8 +108,8 @@ class Keys:
                 await self._link.send(marked(str(request.headers[HEADER]), request.id, for_ms))
             except ClientError as error:
                 log.info(
-                    "a duplicate of task %s may be accepted before its retry, because the worker "
-                    "could not renew the task's unique key: %s",
+                    "could not renew the unique key of task %s. While the task waits for its "
+                    "retry, a duplicate might run. Reason: %s",
                     request.id,
                     error,
                 )

@@ -379,7 +379,8 @@ class Permits:
                     await self._link.follow(_kept(pool))
                 except ClientError as error:
                     log.info(
-                        "could not renew a cluster-wide task limit at the broker; trying again: %s",
+                        "could not tell the broker that a cluster-wide task limit is still in "
+                        "use; trying again. Reason: %s",
                         error,
                         extra={"limit": pool.name},
                     )

@@ -99,6 +99,6 @@ async def _hand_over(consumer: Consumer, message: Message, payload: object) -> N
             await lanes.in_thread(partial(callback, payload, delivery))
     except (Exception, SystemExit):
         # As a task's message that cannot be handled: tried once more, perhaps elsewhere.
-        log.exception("a callback of a message consumer raised an exception")
+        log.exception("a message callback in one of your ConsumerStep classes raised an exception")
         with suppress(AlreadySettled):
             await message.reject(requeue=not message.redelivered)

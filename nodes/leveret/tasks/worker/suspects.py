@@ -164,7 +164,8 @@ class Caution:
             await self._link.channel.publish(b"", REVOKED, properties=properties)
         except ClientError as error:
             log.warning(
-                "could not warn the other workers that task %s makes worker processes crash: %s",
+                "task %s crashed a worker process, and this worker could not warn the other "
+                "workers. Reason: %s",
                 request.task,
                 error,
             )

@@ -101,9 +101,9 @@ class Replay:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                "the code no longer matches the run's history. In the history, a signal or a "
-                f"cancellation ended the wait for step {step.place}. The current code keeps "
-                "waiting for that step"
+                "the code no longer matches the run's history. The run stopped waiting for step "
+                f"{step.place} because of a signal or a cancellation, but the current code keeps "
+                "waiting. Restore the old code, or use flow.version to keep it for this run"
             )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None

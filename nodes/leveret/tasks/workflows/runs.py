@@ -67,7 +67,7 @@ async def serve(
     known = list(workflows)
     if known and link.connection.guarantee != "exactly once":
         raise ImproperlyConfigured(
-            "workflows need a Leveret broker, but the worker is connected to another kind. Set "
+            "workflows need a Leveret broker, but this worker's broker is not Leveret. Set "
             "broker_url to a Leveret node"
         )
     async with trio.open_nursery() as nursery:
@@ -193,7 +193,9 @@ class Runs:
             try:
                 await self._activate(run, wakeups)
             except ClientError as error:
-                log.warning("could not continue the workflow run %s; trying again: %s", run, error)
+                log.warning(
+                    "could not continue the workflow run %s; trying again. Reason: %s", run, error
+                )
                 await trio.sleep(AGAIN_S)
                 await self._make_room(wakeups)
             except Exception:

@@ -573,7 +573,7 @@ class ShardMachine:
         version, dropped, queues = msgpack.unpackb(state, use_list=False)
         if version > VERSION:
             raise NewerFormat(
-                "this version of Leveret cannot read a snapshot of queues", version, VERSION
+                "a snapshot of queues is too new for this version of Leveret", version, VERSION
             )
         self.dropped = dict(dropped)
         self.queues = {wire[0]: QueueState.from_wire(wire) for wire in queues}

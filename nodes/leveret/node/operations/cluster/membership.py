@@ -150,16 +150,16 @@ def _check_majority(
             f"{node.name} cannot be removed now, because a majority of the other nodes must be "
             f"running. Only {len(others & up)} of the {len(others)} other nodes can be reached",
             remedy=(
-                f"start {stopped} first. If a stopped node is lost for good, remove that node "
-                f"before {node.name}"
+                f"start {stopped} first. If a stopped node is lost for good, remove the lost node "
+                "first"
             ),
         )
     if not is_led and 2 * len(voters & up) <= len(voters):
         down = _named(voters - up, names)
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed while {down} is down. A majority of the {len(voters)} "
-            "voting nodes must agree to a removal",
+            f"{node.name} cannot be removed while {down} is down. A removal needs a majority of "
+            f"the {len(voters)} voting nodes",
             remedy=(
                 f"start {down} again, and then repeat this command. If half of the nodes are lost "
                 "for good, see `leveret ctl cluster survive --help`"

@@ -45,12 +45,11 @@ async def cluster_survive(
         reachable = " and ".join(up)
         raise ControlError(
             "refused",
-            "this command would split the cluster in two, because this node can still reach "
-            f"{reachable}",
+            f"other nodes are still running: {reachable}. If this node continued without them, "
+            "the cluster would split in two",
             remedy=(
-                "use this command only if at least half of the nodes are lost. It keeps just one "
-                "node, so stop all other nodes first. They can join again later with empty data "
-                "folders"
+                "use this command only if at least half of the nodes are lost. In that case, "
+                "stop all other nodes first. They can join again later with empty data folders"
             ),
         )
     if not parts.replicas.are_voters([me.node]):

@@ -216,8 +216,8 @@ async def move_messages(
         if plain_arguments(queue.arguments).get("x-queue-type") == "stream":
             raise ControlError(
                 "refused",
-                f'queue "{queue.name}" is a stream, whose messages cannot be moved',
-                remedy="read them with a consumer, and publish them to another queue",
+                f'queue "{queue.name}" is a stream. Messages cannot be moved from or to a stream',
+                remedy="read the messages with a consumer, and publish them again",
             )
     # Nodes of an earlier release know nothing of a choice.
     only: dict[str, object] = {}

@@ -90,8 +90,8 @@ async def _peek(
         ("body_bytes", body_bytes, BODY_BYTES_MAX),
     ):
         if value < 0 or (highest is not None and value > highest):
-            limit = "not be negative" if highest is None else f"be 0 to {highest}"
-            raise ControlError("refused", f"the parameter {name} must {limit}, not {value}")
+            limit = "0 or more" if highest is None else f"0 to {highest}"
+            raise ControlError("refused", f"the parameter {name} must be {limit}, not {value}")
     return await ask_leader(
         parts,
         await find_queue(parts, vhost, queue),

@@ -80,7 +80,7 @@ async def search_messages(
         raise _refused(f"a search criterion can have at most {CRITERION_MAX:,} characters")
     if any(one.strip().startswith("=") for one in (header, field)):
         raise _refused(
-            "a header or field to search for has no name before '='. Write NAME or NAME=VALUE"
+            "the name before '=' is missing. To search by header or field, write NAME or NAME=VALUE"
         )
     if not 0 <= count <= PEEK_MAX or after < 0:
         raise _refused(

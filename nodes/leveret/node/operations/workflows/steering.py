@@ -220,7 +220,7 @@ async def _ask(parts: NodeParts, queue: Queue, request: Record) -> Answer:
             await trio.sleep(LOOK_S)
     raise ControlError(
         "timeout",
-        f"the workflow run did not answer within {ANSWER_WITHIN_S:g} s. It may still handle your "
+        f"the workflow did not answer within {ANSWER_WITHIN_S:g} s. It may still handle your "
         "request later",
         remedy="use `leveret ctl list_workflows` to check that a worker is running",
     )

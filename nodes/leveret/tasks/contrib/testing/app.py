@@ -27,8 +27,8 @@ class Trap:
 
     def __getattr__(self, name: str) -> Any:
         raise RuntimeError(
-            f"this test accessed current_app.{name}, but it must not use the current app. Pass "
-            "the app explicitly"
+            f"this test accessed current_app.{name}, but the app trap (use_celery_app_trap) "
+            "forbids using the current app. Use the test's own app instead"
         )
 
 
