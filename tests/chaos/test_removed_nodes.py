@@ -34,7 +34,7 @@ def test_a_removal_that_would_leave_no_majority_is_refused_and_one_of_who_is_dow
         world.kill(three)
         await trio.sleep(1)
 
-        assert "Only 1 of the 2 other nodes can be reached" in await refusal(world, one, two)
+        assert "too few of the other nodes are running (1 of 2)" in await refusal(world, one, two)
         assert await remove_node(world, three, (one,))
         world.retire(three)
         world.hold_down(two)

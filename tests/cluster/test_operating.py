@@ -174,7 +174,7 @@ def test_a_node_is_not_removed_when_those_that_remain_are_no_majority(cluster: C
     done = ctl("cluster", "remove", "node-2", "--yes", "--data-dir", str(data_of(cluster[0])))
 
     assert 6 == done.returncode
-    assert "Only 1 of the 2 other nodes can be reached" in done.stderr
+    assert "too few of the other nodes are running (1 of 2)" in done.stderr
     assert 3 == len(ask_once(data_of(cluster[0]), "cluster status", ClusterStatus).nodes)
 
 

@@ -57,7 +57,7 @@ def test_one_of_two_nodes_goes_on_alone_when_the_other_is_lost(pair: Cluster) ->
     assert kept == drain(pair, 0, "kept", 50)
     pair[0].restart()
     again = ctl("cluster", "survive", "--yes", "--data-dir", folder)
-    assert "is the only voting node" in again.stderr
+    assert "can already work alone" in again.stderr
 
 
 def test_of_two_nodes_none_is_removed_while_it_is_down(pair: Cluster) -> None:

@@ -22,7 +22,7 @@ QUEUE = "upgraded"
 GAP_MAX_S = 3.0
 """Confirms go on within this while a node is replaced."""
 AGREED_WITHIN_S = 15.0
-REFUSAL = "can read only formats up to"
+REFUSAL = "is too old for this cluster"
 """An old program that can still read its own folder logs this, and keeps trying."""
 
 

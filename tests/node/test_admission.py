@@ -146,7 +146,7 @@ async def test_a_newcomer_waits_if_the_name_of_a_first_node_is_taken(
 
     with pytest.raises(
         Refused,
-        match="node 1, an original member that has never started",
+        match="until node 1 has started for the first time",
     ):
         await lab.admissions.admit(request(3))
 

@@ -323,7 +323,7 @@ print(named("", "feed", [{"fox", "hare", "owl"}]))
     }
 
     assert 1 == len(names)
-    with pytest.raises(ImproperlyConfigured, match="A key can contain only plain values"):
+    with pytest.raises(ImproperlyConfigured, match="can compare only plain values"):
         named("", "feed", object())
 
 

@@ -303,9 +303,8 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
         nursery.cancel_scope.cancel()
 
     why = (
-        f"node {old.node} was started with an old data folder. It has run with newer "
-        "data before. Start the node with its newest data folder, or with an empty "
-        "folder"
+        f"node {old.node} was started with an old data folder. Start the node with its newest "
+        "data folder. If that folder is lost, use an empty one"
     )
     assert {
         f"this node refused the connection: {why}",
@@ -328,8 +327,7 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         await start(nursery, older)
         with trio.fail_after(30):
             while not any(
-                "was started with an old data folder. It has run with newer" in reason(r)
-                for r in caplog.records
+                "was started with an old data folder" in reason(r) for r in caplog.records
             ):
                 await trio.lowlevel.checkpoint()
         assert [("up", TWO), ("down", TWO)] == first.events
@@ -535,8 +533,8 @@ async def test_a_program_that_is_too_old_is_refused_in_words_on_both_sides(
 
     told = {reason(record) for record in caplog.records if "format 2" in reason(record)}
     text = (
-        "one of the nodes runs leveret test, which is too old. It can read only formats up to 1, "
-        "but the cluster's data has format 2. Upgrade it to the version that the other nodes have"
+        "leveret test is too old for this cluster. The cluster stores its data in format 2, but "
+        "that version supports only format 1. Upgrade the node that runs it"
     )
     assert {
         f"this node refused the connection: {text}",

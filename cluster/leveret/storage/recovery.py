@@ -150,8 +150,7 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
             raise CorruptJournal(
                 reader.name,
                 0,
-                "this journal file has lost its records: it is empty or damaged. A crash during "
-                "a write cannot be the cause, because a newer journal file exists",
+                "this journal file should contain records, but it is empty or damaged",
             )
         disk.remove(reader.name)
     return None
@@ -195,8 +194,7 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            "the file is damaged at this offset. A crash during a write cannot be the cause, "
-            f"because the first {size} bytes were already safely on disk",
+            f"the file is damaged within its first {size} bytes, which were already safely on disk",
         )
 
 

@@ -216,7 +216,7 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        "the file is damaged at this offset. A crash during a write cannot be "
-                        f"the cause, because the first {durable} bytes were already safely on disk",
+                        f"the file is damaged within its first {durable} bytes, which were "
+                        "already safely on disk",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

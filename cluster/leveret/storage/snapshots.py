@@ -101,8 +101,8 @@ class Snapshots:
         if damaged or log_first_index > 1:
             what = f"is damaged ({', '.join(damaged)})" if damaged else "is missing"
             raise CorruptSnapshot(
-                f"cannot restore Raft group {group}, because its snapshot {what}. The log alone "
-                f"is not enough: it starts at entry {log_first_index}"
+                f"cannot restore the entries before {log_first_index} in Raft group {group}, "
+                f"because the snapshot {what}"
             )
         return None
 

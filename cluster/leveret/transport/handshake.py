@@ -146,9 +146,9 @@ class Party:
             )
         if they.restored != me.restored:
             raise Refused(
-                f"nodes {they.node} and {me.node} belong to different clusters with the same "
-                f"name, {me.cluster!r}. One of the two was restored from a back-up, and restoring "
-                "always creates a new cluster"
+                f"nodes {they.node} and {me.node} belong to different clusters, although both "
+                f"clusters are named {me.cluster!r}. One cluster was restored from a back-up, "
+                "which made it a new cluster"
             )
         if wire.is_tls and wire.certified is None:
             raise Refused(

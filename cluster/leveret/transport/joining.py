@@ -234,9 +234,8 @@ class _Newcomer:
         if not wire.is_tls and not is_loopback(self._bound.host):
             # Said before it is a member: as one it could not listen there (`listener.listen`).
             raise Refused(
-                f"this node cannot join, because the cluster at {self._at} does not use TLS. "
-                "Without TLS, all nodes must run on one machine and listen on a loopback "
-                f"address. This node listens on {self._bound}"
+                f"the cluster at {self._at} does not use TLS, so its nodes must listen on a "
+                f"loopback address. To join it, listen on 127.0.0.1 instead of {self._bound}"
             )
         proofs = Proofs(
             token=self._token,

@@ -154,9 +154,9 @@ def check_format(software: str, newest: int, agreed: int) -> None:
     """
     if newest < agreed:
         raise Refused(
-            f"one of the nodes runs {software}, which is too old. It can read only formats up "
-            f"to {newest}, but the cluster's data has format {agreed}. Upgrade it to the version "
-            "that the other nodes have"
+            f"{software} is too old for this cluster. The cluster stores its data in format "
+            f"{agreed}, but that version supports only format {newest}. Upgrade the node that "
+            "runs it"
         )
 
 

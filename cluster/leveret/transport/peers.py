@@ -424,8 +424,8 @@ class Peers:
         they, old = hello.identity, self._links.get(hello.identity.node)
         if they.node < self._me.node:
             raise Refused(
-                f"node {they.node} must not open a connection to node {self._me.node}. Only the "
-                "node with the higher id may open the connection"
+                f"node {they.node} must not open a connection to node {self._me.node}. It must "
+                f"wait until node {self._me.node} connects to it"
             )
         if old is None or old.failure is not None:
             return
@@ -512,9 +512,8 @@ class Peers:
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder. It has run with newer "
-                "data before. Start the node with its newest data folder, "
-                "or with an empty folder"
+                f"node {they.node} was started with an old data folder. Start the node with its "
+                "newest data folder. If that folder is lost, use an empty one"
             )
         check_format(they.software, they.newest_format, self._agreed_format())
         for node, link in self._links.items():

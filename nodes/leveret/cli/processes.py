@@ -139,7 +139,7 @@ class Processes:
                     member.state, member.up_since = State.UP, trio.current_time()
                     member.served.set()
                     log.info(
-                        "a process of this node now serves clients",
+                        "one of the node's processes is ready for clients",
                         extra={"number": member.number, "pid": member.pid},
                     )
             for member in self.members:
@@ -212,9 +212,7 @@ class Processes:
             else:  # its folder has those of the others in it
                 log.error(
                     "process 1 of this node was removed from the cluster. Do not empty its data "
-                    "folder yet, because the node's other processes keep their data inside it. "
-                    "To let process 1 join again, first remove the other processes from the "
-                    "cluster too. Then start the node with an empty data folder"
+                    "folder: the folder also contains the data of the node's other processes"
                 )
             return True
         return False
@@ -227,9 +225,8 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "a process did not become ready after its restart, so the node did not "
-                        "restart the remaining processes. Look at the log of that process, then "
-                        "send SIGHUP again",
+                        "stopped restarting the node's processes, because one of them did not "
+                        "become ready. Fix the cause, then send SIGHUP to restart them again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )
                     break

@@ -124,9 +124,8 @@ class Connection(Traffic):
             self._token = trio.lowlevel.current_trio_token()
         except RuntimeError:
             raise Misuse(
-                "this connection works only inside trio.run(). If your program does not use trio, "
-                "use leveret.client.blocking instead. With asyncio, call that client through "
-                "asyncio.to_thread"
+                "this connection works only inside trio.run(). If your program does not use "
+                "trio, use leveret.client.blocking instead"
             ) from None
         self._nursery = trio.open_nursery()
         nursery = await self._nursery.__aenter__()

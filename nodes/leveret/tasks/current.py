@@ -123,8 +123,7 @@ def app_or_default(app: Any = None) -> Any:
     """Return an app, or the current one for None."""
     if app is None and _traces[0]:
         log.warning(
-            "app_or_default() was called without an app, so it returns current_app. This is not "
-            "an error: it is logged because enable_trace() was called",
+            "no app was passed to app_or_default(), so it returns the current app",
             stack_info=True,
         )
     return current_app() if app is None else app

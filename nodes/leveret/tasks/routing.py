@@ -38,8 +38,8 @@ class _Entity:
         found = given or self.channel
         if found is None:
             raise ImproperlyConfigured(
-                "this queue or exchange needs a channel. Call bind(channel) to get a bound copy, "
-                "and call the method on that copy"
+                "this queue or exchange needs a channel. For example, write "
+                "queue(channel).declare() instead of queue.declare()"
             )
         return getattr(found, "default_channel", found)
 

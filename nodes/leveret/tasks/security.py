@@ -160,10 +160,9 @@ def set_up(
         conf.result_serializer = NAME  # callers read nothing else, either
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
-            "the app cannot read its own results: result_serializer is "
-            f"{conf.result_serializer!r}, but the app does not accept that serializer. For signed "
-            "results, set result_serializer='auth'. For unsigned results, add the serializer to "
-            "result_accept_content"
+            "the app cannot read its own results, because it does not accept the serializer "
+            f"{conf.result_serializer!r}. Add this serializer to result_accept_content. Or, to "
+            "sign the results, set result_serializer='auth'"
         )
 
 

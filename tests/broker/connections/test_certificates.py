@@ -140,10 +140,7 @@ def test_a_certificate_without_such_an_alternative_name_names_nobody(
 
     with pytest.raises(
         LoginRefused,
-        match=(
-            r"amqp\.tls_login_san_type and amqp\.tls_login_san_index "
-            r"select a subject alternative name that the certificate does not have"
-        ),
+        match=r"does not have the subject alternative name .* amqp\.tls_login_san_type",
     ):
         user_of(shown, LoginFrom(SUBJECT_ALTERNATIVE_NAME, "dns", 1))
 

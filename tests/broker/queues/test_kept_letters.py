@@ -62,8 +62,8 @@ async def test_a_dead_letter_waits_until_something_takes_it(
         await trio.sleep(300)
 
         assert (
-            "this queue keeps its dead letters for now, because no other queue accepts them. "
-            "Check the queues that are bound to the dead-letter exchange"
+            "this queue cannot send its dead letters, so it keeps them for now. "
+            "Check that the dead-letter exchange routes them to a queue that is not full"
         ) in caplog.messages
         assert len(caplog.messages) < 10
         assert await reject(channel, "work", 1) == [b"3"], "what is kept holds nothing up"

@@ -335,8 +335,7 @@ class Member:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
             "several nodes failed at once, so queues with `x-durability: written` may have lost "
-            "their newest messages. To recover what it can, this node resends the messages from "
-            "its own clients",
+            "their newest messages",
             extra={"group": self.number},
         )
         self.log.begin_again()

@@ -116,9 +116,8 @@ class Applied:
         for batch, at in batches:
             if batch.node == self._node and batch.boot > self._boot:
                 raise SafetyViolation(
-                    f"this data folder is an outdated copy. This node (node {self._node}) has run "
-                    "with newer data before. Start the node with its newest data folder, or with "
-                    "an empty folder"
+                    f"this data folder is an outdated copy. Start node {self._node} with its "
+                    "newest data folder. If that folder is lost, use an empty one"
                 )
             if not self.sessions.admit(batch):
                 continue

@@ -102,9 +102,9 @@ def _alternative_name(certificate: x509.Certificate, login_from: LoginFrom) -> s
         return str(of_type[login_from.san_index])
     except (x509.ExtensionNotFound, IndexError):
         raise LoginRefused(
-            "cannot take the user name from the client's certificate. The settings "
-            "amqp.tls_login_san_type and amqp.tls_login_san_index select a subject alternative "
-            "name that the certificate does not have"
+            "the client's certificate does not have the subject alternative name that should "
+            "contain the user name. Check the settings amqp.tls_login_san_type and "
+            "amqp.tls_login_san_index"
         ) from None
 
 

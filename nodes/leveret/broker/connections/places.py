@@ -71,7 +71,7 @@ class Places:
         if now_s >= self._told_s + TELL_EVERY_S:
             self._told_s = now_s
             log.warning(
-                "too many clients are waiting to log in; each new connection now replaces the "
-                "oldest waiting one",
+                "too many clients are waiting to log in, so the node disconnects those that have "
+                "waited longest",
                 extra={"limit": places, "setting": "limits.unauthenticated"},
             )

@@ -282,8 +282,8 @@ async def _let_go_and_remove(folder: Path, node: str, *, is_quiet: bool) -> Remo
             say(f"  {leaving.name} is still needed by {said}")
         if trio.current_time() > give_up_at_s:
             raise NotDone(
-                f"{leaving.name} was not removed within {GONE_WITHIN_S:g} s, because it is still "
-                f"needed by Raft {said}. Look at `leveret ctl cluster status`, then try again"
+                f"could not remove {leaving.name} within {GONE_WITHIN_S:g} s. Look at `leveret "
+                f"ctl cluster status`, then try again. The node is still needed by {said}"
             )
         await trio.sleep(LOOK_EVERY_S)
     return await ask_node(folder, "cluster remove", Removed, node=node)

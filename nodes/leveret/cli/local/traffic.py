@@ -121,13 +121,14 @@ class Traffic:
         await self._end("consume", within_s=PRODUCER_ENDS_WITHIN_S)
         self._note(f"totals: {self.counts()}")
         lost = self.ledger.missing(trio.current_time(), after_s=0)
-        if lost or self.ledger.invented:
+        if lost:
             raise PromiseBroken(
-                "the consumer did not receive exactly what was sent. It received "
-                f"{self.ledger.invented} messages that nobody sent. {len(lost)} confirmed "
-                f"messages did not arrive within {ARRIVES_WITHIN_S:g} s (first missing number: "
-                f"{lost[0] if lost else 'none'}). Missing messages are lost, or stuck in the "
-                "queue 'demo'"
+                f"{len(lost)} confirmed messages did not arrive within {ARRIVES_WITHIN_S:g} s, "
+                f"starting with message {lost[0]}. They are lost, or stuck in the queue 'demo'"
+            )
+        if self.ledger.invented:
+            raise PromiseBroken(
+                f"the consumer received {self.ledger.invented} messages that nobody sent"
             )
 
     async def _end(self, role: str, *, within_s: float) -> None:
@@ -137,8 +138,7 @@ class Traffic:
                 await trio.sleep(_POLL_S)
             return
         raise PromiseBroken(
-            f"the demonstration's {role} program did not finish within {within_s:g} s. Some "
-            f"published messages are not confirmed yet ({self.counts()})"
+            f"the demo program `{role}` did not finish within {within_s:g} s ({self.counts()})"
         )
 
     def close(self) -> None:

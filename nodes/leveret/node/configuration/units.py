@@ -157,8 +157,7 @@ def _watermark(raw: object) -> Watermark:
         return Watermark(fraction=float(number))
     if not unit and number < _LEAST_WATERMARK:
         raise ValueError(
-            f"the value has no unit, so it means {number:g} bytes. That is too little memory for "
-            f"a node; {expected}"
+            f"{number:g} bytes is too little memory for a node. The unit may be missing; {expected}"
         )
     try:
         return Watermark(size_bytes=_size(raw))

@@ -41,7 +41,6 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "skipped a Raft command that could not be applied, and could not save it to a "
-                "file. The file is needed only for a bug report",
+                "could not save a failed Raft command for a bug report; the node continues to run",
                 extra={"file": name},
             )

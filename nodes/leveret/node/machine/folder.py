@@ -53,8 +53,8 @@ def hold_folder(folder: Path) -> Iterator[int]:
         except OSError as error:
             holder = os.pread(fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             raise FolderUnusable(
-                f"the data folder {folder} is in use by process {holder}; stop this process, or"
-                " choose another folder with --data-dir"
+                f"the data folder {folder} is in use by process {holder}; stop that process, or "
+                "choose another folder with --data-dir"
             ) from error
         os.ftruncate(fd, 0)
         os.pwrite(fd, b"%d\n" % os.getpid(), 0)

@@ -128,9 +128,8 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"no new node can join yet. First start node {node}, an original member "
-                        "that has never started. The cluster cannot reserve a place for it, "
-                        f"because another node took the name 'node-{node}'"
+                        f"no new node can join until node {node} has started for the first time. "
+                        f"Start node {node}, then try again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

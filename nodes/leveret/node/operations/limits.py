@@ -169,7 +169,7 @@ def _checked(limits: Mapping[str, int], known: Collection[str]) -> dict[str, int
         if name not in known:
             raise ControlError(
                 "refused",
-                f"there is no limit {name!r}",
+                f"unknown limit {name!r}",
                 remedy=f"the limits are: {', '.join(known)}",
             )
     return {name: limit_of(most) for name, most in limits.items()}

@@ -188,7 +188,7 @@ class Tracked(msgspec.Struct, frozen=True, kw_only=True):
 
 @operation(right=AsClients("read"), columns=("type", "reference", "value"))
 async def list_stream_tracking(parts: NodeParts, queue: str, vhost: VirtualHost) -> Listed[Tracked]:
-    """List each consumer's stored offset and each publisher's last publishing ID in a stream."""
+    """List a stream's stored consumer offsets, and the last ID of each named publisher."""
     rows = await ask_leader(parts, await find_queue(parts, vhost, queue), list_stream_tracking_here)
     return Listed(rows=rows, silent=[])
 

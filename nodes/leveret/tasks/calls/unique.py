@@ -163,9 +163,8 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     if key.for_ms > IDLE_MS:
         days_max = IDLE_MS // 86_400_000
         raise ImproperlyConfigured(
-            f"the task {task.task} would hold its unique key for too long. The task's delay plus "
-            f"its `unique_for` option must not exceed {days_max} days. Schedule the task earlier, "
-            "or set a shorter unique_for"
+            f"the task {task.task} can be unique for at most {days_max} days, including its "
+            "delay. Schedule the task earlier, or set a shorter unique_for"
         )
     return key
 

@@ -163,10 +163,9 @@ def named(prefix: str, task: str, value: object) -> str:
         text = json.dumps([task, value], sort_keys=True, default=_same)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"cannot build a key for `unique` or `limit_by` from the arguments of the task {task} "
-            f"({error}). A key can contain only plain values, such as strings and numbers. Set "
-            "the option to a list of the arguments that form the key, or to a function that "
-            "returns the key"
+            f"cannot compare the arguments of the task {task} ({error}). The options `unique` and "
+            "`limit_by` can compare only plain values, such as strings and numbers. Set the "
+            "option to a list of argument names, or to a function that returns a plain value"
         ) from None
     return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 

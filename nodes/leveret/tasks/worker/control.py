@@ -119,8 +119,7 @@ async def is_meant(request: Mapping[str, Any], hostname: str) -> bool:
         command = [sys.executable, "-ISc", look, pattern, hostname]
         return (await trio.run_process(command, check=False, capture_stderr=True)).returncode == 0
     log.warning(
-        "skipped a control request. It selects workers by a regular expression that took too "
-        "long to match: %r",
+        "skipped a control request, because its regular expression is too slow: %r",
         pattern,
     )
     return False

@@ -240,7 +240,7 @@ class Endings:
             except PublishRefused as error:
                 to = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
-                    "could not send a task's result or the tasks that follow it (routing keys: "
+                    "a task has ended, but the worker could not send its messages (routing keys: "
                     "%s); trying again. Reason: %s",
                     to,
                     error,

@@ -108,8 +108,8 @@ class Keys:
                 await self._link.send(marked(str(request.headers[HEADER]), request.id, for_ms))
             except ClientError as error:
                 log.info(
-                    "could not renew the unique key of task %s. While the task waits for its "
-                    "retry, a duplicate might run. Reason: %s",
+                    "a duplicate of task %s might run, because the worker could not renew the "
+                    "task's lock. Reason: %s",
                     request.id,
                     error,
                 )

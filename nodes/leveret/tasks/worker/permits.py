@@ -379,8 +379,8 @@ class Permits:
                     await self._link.follow(_kept(pool))
                 except ClientError as error:
                     log.info(
-                        "could not tell the broker that a cluster-wide task limit is still in "
-                        "use; trying again. Reason: %s",
+                        "could not renew a cluster-wide task limit on the broker; trying again. "
+                        "Reason: %s",
                         error,
                         extra={"limit": pool.name},
                     )

@@ -101,9 +101,9 @@ class Replay:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                "the code no longer matches the run's history. The run stopped waiting for step "
-                f"{step.place} because of a signal or a cancellation, but the current code keeps "
-                "waiting. Restore the old code, or use flow.version to keep it for this run"
+                "the code no longer matches the run's history: the old code gave up waiting for "
+                f"step {step.place}, but the new code does not. Restore the old code, or mark the "
+                "change with flow.version"
             )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None

@@ -82,8 +82,7 @@ async def _forward(message: Message, source: Source, serializer: str, link: Trio
         await message.ack()
     else:
         log.warning(
-            "rejected a message from the queue %s, because it cannot be passed to a workflow run: "
-            "%r",
+            "rejected a message from the queue %s, because the workflow cannot use it: %r",
             source.queue.name,
             problem,
         )

@@ -142,8 +142,8 @@ class Burying:
         if self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS:
             self._told_ms = now_ms
             log.warning(
-                "this queue keeps its dead letters for now, because no other queue accepts them. "
-                "Check the queues that are bound to the dead-letter exchange",
+                "this queue cannot send its dead letters, so it keeps them for now. Check that "
+                "the dead-letter exchange routes them to a queue that is not full",
                 extra={
                     "queue": self._features.name,
                     "vhost": self._features.vhost,

@@ -60,7 +60,8 @@ async def cluster_remove(parts: NodeParts, node: str) -> Removed:
         why = f": {leaving.waits_for}" if leaving.waits_for else ""
         raise ControlError(
             "unavailable",
-            f"{leaving.name} was not removed, because the Raft groups {groups} still need it{why}",
+            f"{leaving.name} was not removed, because it is still a member of the Raft groups "
+            f"{groups}{why}",
             remedy="try again later",
         )
     member = NodeId(leaving.node)
@@ -147,11 +148,11 @@ def _check_majority(
         stopped = _named(others - up, names)
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed now, because a majority of the other nodes must be "
-            f"running. Only {len(others & up)} of the {len(others)} other nodes can be reached",
+            f"{node.name} cannot be removed now, because too few of the other nodes are running "
+            f"({len(others & up)} of {len(others)})",
             remedy=(
-                f"start {stopped} first. If a stopped node is lost for good, remove the lost node "
-                "first"
+                f"start {stopped}, then try again. If a node is lost for good, remove it "
+                f"before you remove {node.name}"
             ),
         )
     if not is_led and 2 * len(voters & up) <= len(voters):

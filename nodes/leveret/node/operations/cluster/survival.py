@@ -35,10 +35,8 @@ async def cluster_survive(
     if voters <= {me.node}:
         raise ControlError(
             "refused",
-            f"this command is not needed: {me.name} is the only voting node, so it can already "
-            "work without the other nodes",
-            remedy="if `leveret ctl cluster status` still lists lost nodes, remove them with "
-            "`leveret ctl cluster remove`",
+            f"this command is not needed, because {me.name} can already work alone",
+            remedy="to remove a lost node from the cluster, run `leveret ctl cluster remove`",
         )
     up = [others.get(node, f"node {node}") for node in parts.admin.others]
     if up:
@@ -48,8 +46,8 @@ async def cluster_survive(
             f"other nodes are still running: {reachable}. If this node continued without them, "
             "the cluster would split in two",
             remedy=(
-                "use this command only if at least half of the nodes are lost. In that case, "
-                "stop all other nodes first. They can join again later with empty data folders"
+                f"if at least half of the nodes are lost, stop {reachable} and try again. To "
+                "add a stopped node again later, start it with an empty data folder"
             ),
         )
     if not parts.replicas.are_voters([me.node]):
