@@ -276,7 +276,7 @@ async def test_a_passing_reader_displaces_nothing_from_the_cache(autojump_clock:
 
 async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock: MockClock) -> None:
     async with running(new_disk(), JournalConfig(segment_bytes=16 << 20)) as journal:
-        journal.runs_ahead = True
+        journal.gate.runs_ahead = True
         log = journal.log(1)
         log.append(b"first", 1, 1)
         await settle(journal)

@@ -20,12 +20,13 @@ import trio
 class Gate:
     """See the module.
 
+    runs_ahead: groups may be ahead of the disk; only before the first link to another node.
     is_closed: something was applied that is not durable yet.
     written: the last record that was applied ahead of the disk.
     durable: the last one that the disk has.
     """
 
-    __slots__ = ("_at_end", "_waiting", "durable", "is_closed", "look", "written")
+    __slots__ = ("_at_end", "_waiting", "durable", "is_closed", "look", "runs_ahead", "written")
 
     def __init__(
         self,
@@ -33,7 +34,7 @@ class Gate:
         at_end: Callable[[Callable[[], None]], object] = lambda _: None,
     ) -> None:
         """look: opens the gate if the disk is done. at_end: has something done after this turn."""
-        self.is_closed = False
+        self.runs_ahead = self.is_closed = False
         self.written = self.durable = 0
         self.look = look
         self._waiting: deque[tuple[int, Callable[[], None]]] = deque()

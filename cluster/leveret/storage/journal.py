@@ -92,7 +92,6 @@ class Journal:
         there for what makes room.
     sealed: the older segments and their sizes in bytes.
     gate: closed while groups are ahead of the disk.
-    runs_ahead: whether they may be; only before the first link to another node.
     """
 
     def __init__(self, disk: Disk, config: JournalConfig) -> None:
@@ -105,7 +104,6 @@ class Journal:
         self.cache = CommandCache(config.cache_bytes)
         self._turn = this_turn()
         self.gate = Gate(self._look, self._turn.at_end)
-        self.runs_ahead = False
         self._disk = disk
         self._config = config
         self._logs: dict[int, GroupLog] = {}
@@ -163,7 +161,7 @@ class Journal:
     def on_durable(self, listener: Callable[[], None]) -> None:
         """Call `listener` on the loop after each sync, with all numbers up to date.
 
-        With `runs_ahead` at its begin, when the logs count as durable and `durable` lags behind.
+        With `gate.runs_ahead`, it is called when the sync begins, and `durable` lags behind.
         """
         self._durable_listeners.append(listener)
 
@@ -198,7 +196,7 @@ class Journal:
         Raises:
             SyncFailed: the disk never will have what they have.
         """
-        self.runs_ahead = False
+        self.gate.runs_ahead = False
         if self.gate.is_closed:
             await self.wait_durable(self._written)
 
@@ -234,7 +232,7 @@ class Journal:
         """Take the records of one change, to be written whole or not at all."""
         self._buffered.append(records)
         self.appended += len(records)
-        if self._idle is None or (self._syncing > self.durable and not self.runs_ahead):
+        if self._idle is None or (self._syncing > self.durable and not self.gate.runs_ahead):
             return  # the next flush takes it
         if not self._turn.at_end(self._write_now):
             self._wake_writer()
@@ -311,7 +309,7 @@ class Journal:
         tail, is_syncing = self._tail, self._syncing > self.durable
         if is_syncing and (
             tail is None
-            or not self.runs_ahead
+            or not self.gate.runs_ahead
             or tail.unsynced_bytes >= _AHEAD_BYTES_MAX
             or not self._fits(tail)
         ):
@@ -337,7 +335,7 @@ class Journal:
             if not tail.begin_sync():
                 return False
             self._syncing = self._written
-        if self.runs_ahead:
+        if self.gate.runs_ahead:
             self.gate.close(self._written)
             self._tell_synced()
         return True

@@ -121,7 +121,7 @@ def lay_ground(
         sockets=outside.peer_sockets,
     )
     # With others, what they hear of is on this node's disk first.
-    journal.runs_ahead = member.members.keys() <= {member.node}
+    journal.gate.runs_ahead = member.members.keys() <= {member.node}
     peers.before_link(journal.stay_behind)
     snapshots = Snapshots(disk, reserve_bytes=config.storage.reserve_bytes // 4)
     held.callback(snapshots.close)

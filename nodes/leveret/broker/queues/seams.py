@@ -45,6 +45,10 @@ class QueueLog(Protocol):
         """Whether that is this node, and it has applied all that came before."""
 
     @property
+    def is_next(self) -> bool:
+        """Whether a command that is submitted now is certain to be the next urgent one applied."""
+
+    @property
     def reign(self) -> int:
         """A number that grows whenever the leader, or what `is_leader` says, may have changed."""
 
@@ -63,7 +67,8 @@ class QueueLog(Protocol):
     ) -> None:
         """Have `command` applied once, in order of submission; `done` gets the reply.
 
-        is_urgent: False if nobody waits for it, so that it may go with what comes later.
+        is_urgent: False if nobody waits for it, so that it may go with what comes later. A command
+            that adds messages is always urgent.
         is_hasty: somebody hears of it before the disk has it, where that can be.
         is_early: in a cluster, it is applied as soon as a majority has it in memory.
         """

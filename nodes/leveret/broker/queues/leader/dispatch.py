@@ -21,10 +21,11 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from heapq import heappop, heappush
+from operator import attrgetter
 from typing import Final
 
 from leveret.broker.queues.features import PLAIN, QueueFeatures
-from leveret.broker.queues.replicated.state import QueueState, Range
+from leveret.broker.queues.replicated.state import Location, QueueState, Range
 
 from .alarms import Alarms, first_due
 from .chores import PART_MAX
@@ -301,7 +302,7 @@ class Dispatcher:
         """Take out, and return, the first ready messages that are too many: `PART_MAX` at most."""
         count_max, bytes_max = self._features.max_length, self._features.max_length_bytes
         count = 0 if count_max is None else self.ready - count_max
-        size = 0 if bytes_max is None else self.ready_bytes - bytes_max
+        size = 0 if bytes_max is None else self._state.body_bytes - self.other_bytes() - bytes_max
         excess: list[int] = []
         if count <= 0 and size <= 0:
             return excess
@@ -316,13 +317,8 @@ class Dispatcher:
             self._pass_to(excess[-1] + 1)
         return excess
 
-    @property
-    def ready_bytes(self) -> int:
-        """Bytes of the bodies of ready messages, where they are counted; see `other_bytes`."""
-        return self._state.body_bytes - self.other_bytes()
-
     def other_bytes(self, without: AbstractSet[int] = frozenset()) -> int:
-        """Return the bytes of the other ones, but for some.  Costs a step for each."""
+        """Return the body bytes of the messages that aren't ready.  Costs a step for each."""
         others = {*self._holders, *self._settling, *self._delayed} - without
         return sum(self._state.trait("body", s) for s in others)
 
@@ -502,6 +498,19 @@ class Dispatcher:
         for delivery in self._deliverable():
             return self._hand(holder, delivery)
         return None
+
+    def next_in_turn(self) -> Consumer | None:
+        """Return who would get a new message at once; None if the message would have to wait."""
+        state = self._state
+        if not self.cursor == state.next < state.mark or self._returned_order or self.selections:
+            return None
+        return max(filter(Consumer.room, self._turns), key=attrgetter("priority"), default=None)
+
+    def hand_next(self, consumer: Consumer, size_bytes: int) -> int:
+        """Hand out the message that the log is about to append, and return its number."""
+        coming = Delivery(self.cursor, Location(0, 0, size_bytes), redelivered=False)
+        self._pass_turns(consumer)
+        return self._hand(consumer, coming).sequence
 
     def dispatch(
         self, takes: Callable[[int], bool] = lambda _: True

@@ -115,7 +115,7 @@ class Lead:
         if features.max_length_bytes is not None:
             self._measuring.begin(self._state)
         self._alarm = AlarmClock(context, ref)
-        self._chores = Chores()
+        self.chores = Chores()
         self._gets: list[Callable[[], None]] = []
         """What was asked for and waits until nothing is left to do."""
         self._returns = Returns()
@@ -137,7 +137,7 @@ class Lead:
     @property
     def is_idle(self) -> bool:
         """Whether it has no consumers, and will do nothing by itself."""
-        has_work = self.is_acting or self._is_busy or self.dispatcher.has_lives
+        has_work = self.is_acting or self.is_busy or self.dispatcher.has_lives
         return not (has_work or self.dispatcher.consumers or self._features.ends_alone)
 
     @property
@@ -175,7 +175,8 @@ class Lead:
         features, dispatcher = self._features, self.dispatcher
         has_lives = dispatcher.has_lives
         now_ms = dispatcher.now_ms = self._log.now_ms()
-        self._chores.go_on()
+        self.chores.is_paused = dispatcher.cursor > self._state.next
+        self.chores.go_on()
         if has_lives:
             # What came just now is delivered if it can be, however short it lives.
             self._end(dispatcher.alarms(now_ms), "expired")
@@ -184,7 +185,7 @@ class Lead:
             self._time_out(now_ms)
         if self._may_read_ahead:
             self._read_ahead.look(now_ms, is_allowed=not has_lives and features.limit is None)
-        if not self._is_busy:
+        if not self.is_busy:
             gets, self._gets = self._gets, []
             for get in gets:
                 get()
@@ -213,14 +214,15 @@ class Lead:
             or (self._may_read_ahead and self._read_ahead.next_look_ms is not None)
         ):
             self._look_at_the_clock()
-        if self._chores.waiting or dispatcher.is_behind or len(excess) == PART_MAX:
+        has_chores = self.chores.waiting and not self.chores.is_paused
+        if has_chores or dispatcher.is_behind or len(excess) == PART_MAX:
             self.wake()
 
     @property
-    def _is_busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether something is to be done with messages before any is handed out."""
         return (
-            bool(self._chores.waiting or self._claims)
+            bool(self.chores.waiting or self._claims)
             or self.dispatcher.is_behind
             or (self._may_read_ahead and self._read_ahead.is_recalling)
         )
@@ -325,7 +327,7 @@ class Lead:
         hands again.
         """
         if self.is_current:
-            self._chores.do(self._returned, sequences, self._returns.applied)
+            self.chores.do(self._returned, sequences, self._returns.applied)
             self.wake()
 
     def _spare(self) -> None:
@@ -370,7 +372,7 @@ class Lead:
             for part in parts_of(sequences):
                 self._outlet.reply(consumer.key[0], consumer.attachment, protocol.TimedOut(part))
             back = partial(self._give_back, consumer, delivered=True, failed=True)
-            self._chores.do(back, sequences)
+            self.chores.do(back, sequences)
             self._delete_if_unused(was_active, _nothing)
 
     # Deliveries
@@ -396,7 +398,7 @@ class Lead:
 
     def _dispatch_first(self) -> None:
         """Serve the consumers that wait for messages before anybody else looks at these."""
-        if self.dispatcher.active and not self._is_busy:
+        if self.dispatcher.active and not self.is_busy:
             self._dispatch()
 
     def move_mark_with_publishes(self) -> None:
@@ -457,7 +459,7 @@ class Lead:
         """Note that consumers of `node` settled these messages; the log says so later."""
         if self._may_read_ahead:
             self._read_ahead.settled(node, len(sequences))
-        self._chores.do(self.dispatcher.release, sequences)
+        self.chores.do(self.dispatcher.release, sequences)
 
     def serve(self, node: int, said: protocol.ToLeader) -> None:
         """Do what the queue's actor on `node` asks."""
@@ -472,7 +474,7 @@ class Lead:
                 consumer = self.dispatcher.consumers.get((node, said.consumer))
                 if consumer is not None:
                     back = partial(self._give_back, consumer, delivered=said.delivered)
-                    self._chores.do(back, said.sequences)
+                    self.chores.do(back, said.sequences)
             case protocol.Seen():
                 consumer = self.dispatcher.consumers.get((node, said.consumer))
                 if consumer is not None:
@@ -480,9 +482,9 @@ class Lead:
             case protocol.Reject():
                 consumer = self.dispatcher.consumers.get((node, said.consumer))
                 if consumer is not None:
-                    self._chores.do(partial(self._reject, consumer), said.sequences)
+                    self.chores.do(partial(self._reject, consumer), said.sequences)
             case protocol.Annotate():
-                self._chores.do(partial(self._annotate, node, said), said.sequences)
+                self.chores.do(partial(self._annotate, node, said), said.sequences)
             case protocol.Claim():
                 self._claims.setdefault((node, said.consumer), []).extend(said.sequences)
             case protocol.Adjust():
@@ -559,7 +561,7 @@ class Lead:
             self.dispatcher.has_exclusive() or (said.exclusive and refuses_exclusive)
         ):
             if known is not None:
-                self._chores.do(partial(self.dispatcher.give_back, known), list(known.held))
+                self.chores.do(partial(self.dispatcher.give_back, known), list(known.held))
             self._outlet.reply(node, said.request, protocol.InUse())
             return
         consumer = Consumer(
@@ -578,9 +580,9 @@ class Lead:
             consumer.selection = selections.join(said.selector, wants, self._log.read)
         self._timeouts.came(consumer, self.dispatcher.now_ms)
         self.dispatcher.add(consumer, takes_turns=said.takes_turns)
-        self._chores.do(partial(self.dispatcher.claim, consumer), claims)
+        self.chores.do(partial(self.dispatcher.claim, consumer), claims)
         if known is not None:  # what its channel does not have any more
-            self._chores.do(partial(self.dispatcher.give_back, known), list(known.held))
+            self.chores.do(partial(self.dispatcher.give_back, known), list(known.held))
         done = partial(self._outlet.reply, node, said.request, protocol.Done())
         if self.dispatcher.ready and self.dispatcher.wants_mark():
             # A client may expect what is there to follow consume-ok at once.
@@ -614,7 +616,7 @@ class Lead:
         key, no_ack = holder.key, holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # its channel has gone, or asks anew, while this waited
-        if self._is_busy:
+        if self.is_busy:
             self._gets.append(partial(self._take, holder, request))
             return
         self._dispatch_first()
@@ -640,7 +642,7 @@ class Lead:
 
         purge(
             self.dispatcher,
-            self._chores,
+            self.chores,
             drop=drop,
             after_log=partial(self._log.submit, machine.settle(self.uid, ())),
             answer=lambda count: self._outlet.reply(node, request, protocol.Purged(count)),
@@ -665,12 +667,12 @@ class Lead:
             if seen is None:
                 # Any of them may have been seen, but not all: the last ones count as no return.
                 count = len(held) - consumer.beyond
-                self._chores.do(back, held[:count])
-                self._chores.do(partial(self.dispatcher.give_back, consumer), held[count:])
+                self.chores.do(back, held[:count])
+                self.chores.do(partial(self.dispatcher.give_back, consumer), held[count:])
             else:
                 unseen = partial(self.dispatcher.give_back, consumer, delivered=False)
-                self._chores.do(unseen, [s for s in held if s not in seen])
-                self._chores.do(back, [s for s in held if s in seen])
+                self.chores.do(unseen, [s for s in held if s not in seen])
+                self.chores.do(back, [s for s in held if s in seen])
             self._delete_if_unused(was_active, _nothing)
 
     def _delete_if_unused(self, was_active: int, then: Callable[[object], None]) -> None:

@@ -25,7 +25,7 @@ class HomeLog:
     """A transient queue's messages, in the memory of its home node."""
 
     leader: int
-    is_durable = False
+    is_durable = is_next = False
     is_leader = True
     reign = term = 0
 
@@ -129,7 +129,7 @@ class AwayLog:
     what is submitted waits until it does, or until the queue is deleted.
     """
 
-    is_durable = False
+    is_durable = is_next = False
     is_leader = False
     reign = term = 0
 
