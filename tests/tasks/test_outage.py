@@ -1,8 +1,9 @@
-"""A cluster that has no majority of its nodes for longer than it lets anybody wait."""
+"""A broker that dies, or a cluster that has no majority for longer than it lets anybody wait."""
 
 import pytest
 import trio
 
+from leveret.broker.queues.intake import Intake
 from leveret.client import ConnectionClosed
 from leveret.tasks import App, link
 from leveret.testing import cluster
@@ -90,3 +91,28 @@ async def test_a_worker_stops_though_its_broker_is_gone(leveret_broker, autojump
             await trio.sleep(1)
             await leveret_broker.stop()
             made.stop()
+
+
+async def test_a_task_runs_once_if_its_node_dies_before_storing_it(
+    leveret_broker, autojump_clock, monkeypatch
+):
+    app, runs = farm(), []
+
+    @app.task(name="note", ignore_result=True)
+    async def note(what):
+        runs.append(what)
+
+    async with worker(app, leveret_broker.url), trio.open_nursery() as nursery:
+        await note.send("first")
+        await trio.sleep(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(Intake, "_submit_runs", lambda *_: None)
+            nursery.start_soon(note.send, "second")
+            await trio.sleep(1)
+            assert ["first", "second"] == runs
+        await leveret_broker.restart()
+        await trio.sleep(10)
+        await note.send("third")
+        await trio.sleep(1)
+
+    assert ["first", "second", "third"] == runs

@@ -27,7 +27,7 @@ _LATELY_S: Final = 5.0
 
 
 class ConnectionFace:
-    """The part of `Connection` that only looks."""
+    """The part of `Connection` that never waits."""
 
     def __init__(self, core: ConnectionCore, attempts: Attempts) -> None:
         self._core = core
@@ -69,6 +69,19 @@ class ConnectionFace:
     def address(self) -> str | None:
         """The address that is, or was last, connected to."""
         return None if self._address is None else str(self._address)
+
+    def mark_resent(self, header: str) -> None:
+        """Set a header to True in each message that is unconfirmed when the connection is lost.
+
+        The client sends these messages again. The header warns consumers that they may have seen
+        the message before.
+
+        Example:
+            >>> from leveret.client import blocking
+            >>> with blocking.connect(url) as connection:
+            ...     connection.mark_resent("x-resent")
+        """
+        self._core.wire.resent_header = header
 
     @property
     def _is_better_left(self) -> bool:

@@ -26,7 +26,7 @@ REPR_MAX: Final = 1024
 """Characters of arguments that stand in the headers, for logs and monitors."""
 
 AGAIN: Final = "x-again"
-"""Header of what comes of a task that perhaps ran before: another one like it may be there."""
+"""Header of a task that may have been sent before, so workers check whether it has run."""
 ANSWER_TO: Final = "x-answer-to"
 """Header of a task that was called alone: where its caller gets direct replies."""
 POSTPONED: Final = "x-postponed"

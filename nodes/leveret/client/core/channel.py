@@ -134,6 +134,8 @@ class ChannelCore:
         self._held.clear()
         if not was_live:
             return
+        if self._wire.resent_header is not None:
+            self.window.mark_all(self._wire.resent_header)
         for call in reversed(calls):
             if call.is_own:
                 continue  # `begin` asks it anew

@@ -15,7 +15,9 @@ from struct import Struct
 from typing import Final
 
 from leveret.amqp import Properties, spec
+from leveret.amqp.fields import encode_table
 from leveret.amqp.frames import append_body, encode_method
+from leveret.amqp.properties import with_table_entry
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
@@ -172,6 +174,14 @@ class Window:
             if one.is_done or one.is_abandoned:
                 # Its number must be taken, or those behind it would get other ones.
                 pending[place] = PendingPublish("", PLACEHOLDER_KEY, _EMPTY, b"", False)
+
+    def mark_all(self, name: str) -> None:
+        """Set a header in all unconfirmed messages that don't have it and have room for it."""
+        entry = encode_table({name: True})[4:]
+        key, size_max = entry[:-2], self._wire.payload_max - len(entry)
+        for pending in self._pending:
+            if key not in pending.header and len(pending.header) <= size_max:
+                pending.header = with_table_entry(pending.header, entry)
 
     def write_all(self) -> None:
         """Write again all that is not confirmed, in order."""

@@ -40,6 +40,8 @@ class Wire:
         """Octets of a body that the broker takes, as far as is known."""
         self.removes_duplicates = False
         """The broker stores a message once that is published again with its number."""
+        self.resent_header: str | None = None
+        """The header that unconfirmed messages get when the transport is lost."""
         self._unflushed: dict[int, Callable[[], None]] = {}
         self._is_woken = False
 

@@ -28,6 +28,7 @@ from leveret.client import Queue as DeclaredQueue
 from leveret.client.blocking import Channel, Connection, Message, connect
 from leveret.client.core.message import BaseMessage
 from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.message import AGAIN
 from leveret.tasks.routing import Exchange, Queue
 
 from .awaiting import in_thread, in_time
@@ -129,6 +130,7 @@ class Link:
         with self._lock:
             if self._channel is None:
                 self._connection = connect(self._urls, name=self._name, timeout_s=self._timeout_s)
+                self._connection.mark_resent(AGAIN)
                 self._channel = self._connection.channel()
             return self._channel
 

@@ -22,6 +22,7 @@ from leveret.client import (
     Unroutable,
     connect,
 )
+from leveret.tasks.message import AGAIN
 
 from .beside import nursery_beside
 from .link import not_taken
@@ -136,6 +137,7 @@ class TrioLink:
     """A connection, a channel for what is sent, and the queues that are known to be there."""
 
     def __init__(self, connection: Connection, channel: Channel) -> None:
+        connection.mark_resent(AGAIN)
         self.connection = connection
         self.channel = channel
         self._declared: set[str] = set()
