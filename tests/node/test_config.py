@@ -236,7 +236,7 @@ def test_a_value_is_taken_as_people_write_it(
 @pytest.mark.parametrize(
     ("toml", "text"),
     [
-        ("[node]\nmemory_watermark = 60", "it means 60 bytes"),
+        ("[node]\nmemory_watermark = 60", "60 bytes is too little memory"),
         ("[node]\nmemory_watermark = 1.5", "expected a fraction"),
         ("[storage]\ndisk_free_limit_bytes = 1.0", "a size in bytes must be a whole number"),
         ("memory_watermark = 0.4", "this setting needs a section; write node.memory_watermark = …"),

@@ -157,7 +157,7 @@ async def test_of_fixed_members_the_lowest_may_found(tmp_path: Path) -> None:
     [
         (
             {"node_id": "2"},
-            r"node\.id is 2 \(flag --set\), .* The folder .* belongs to node 1 ",
+            r"belongs to node 1 .* But node\.id is 2 \(flag --set\)",
         ),
         ({"node_cluster_name": "hares"}, r"cluster 'leveret'.* node\.cluster_name is hares"),
     ],

@@ -181,7 +181,7 @@ def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"task_serializer": "json"}, "set task_serializer='auth' and accept_content"),
+        ({"task_serializer": "json"}, "Set task_serializer='auth' and accept_content"),
         ({"security_key": None}, "set security_key"),
         ({"security_key": "nowhere.key"}, "nowhere.key cannot be read: No such file"),
         ({"security_key": "store/ann.pem"}, "is not a key in PEM"),

@@ -232,15 +232,13 @@ class AmqpSection:
         128 * KIB,
         "Largest frame size that the node proposes to clients.",
         within=(4096, 16 * MIB),
-        at_limit="If a client sends a larger frame, the node closes the connection with 501"
-        " FRAME_ERROR.",
+        at_limit="If a frame is larger, the node closes the connection (501 FRAME_ERROR).",
     )
     channel_max: int = INTEGER(
         2047,
         "Number of channels that a connection can have open at the same time.",
         within=(1, 65535),
-        at_limit="If a client exceeds the limit, the node closes the connection with 530"
-        " NOT_ALLOWED.",
+        at_limit="If a client opens more, the node closes the connection (530 NOT_ALLOWED).",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
@@ -258,8 +256,7 @@ class AmqpSection:
         128 * MIB,
         "Largest message body that the node accepts.",
         within=(1, 128 * MIB),
-        at_limit="If a client sends a larger body, the node closes the channel with 406"
-        " PRECONDITION_FAILED.",
+        at_limit="If a body is larger, the node closes the channel (406 PRECONDITION_FAILED).",
     )
     backlog: int = INTEGER(
         1024,
@@ -450,8 +447,7 @@ class StorageSection:
         64 * MIB,
         "Disk space that the node sets aside as a reserve (0 for none). When the disk is full, the"
         " node uses the reserve to store acknowledgements, so consumers can still empty the"
-        " queues. Messages that were already on their way to the node are stored in the reserve"
-        " too.",
+        " queues. The reserve also stores messages that were already on their way to the node.",
         within=(0, GIB),
         at_limit="Once the reserve is used up, the node stores nothing until the disk has space"
         " again.",
@@ -604,10 +600,9 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Size of the memory in which the node records events about tasks, dead letters and traced"
-        " messages. A value of 0 turns recording off. In a cluster, each node also keeps a backup"
-        " of another node's events, in case that node fails. The backup counts towards the same"
-        " limit.",
+        "Memory for recording events about tasks, dead letters and traced messages. A value of 0"
+        " turns recording off. In a cluster, each node also keeps a backup of another node's"
+        " events, in case that node fails. The backup counts towards the same limit.",
         within=(0, 4 * GIB),
         at_limit="When the memory is full, the oldest events are dropped.",
     )

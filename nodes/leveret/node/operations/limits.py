@@ -117,7 +117,7 @@ async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -
 async def clear_user_limits(
     parts: NodeParts, user: str, limit: Literal["max-connections", "max-channels", "all"]
 ) -> Outcome:
-    """Remove a limit of USER: specify `max-connections`, `max-channels`, or `all` for both.
+    """Remove one of a user's limits, or all of them.
 
     Examples:
       leveret ctl clear_user_limits till max-channels
