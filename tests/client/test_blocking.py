@@ -18,6 +18,7 @@ from leveret.client import (
     ChannelClosed,
     ConnectFailed,
     ConnectionClosed,
+    ConnectionLost,
     ConsumerCancelled,
     NotFound,
     PreconditionFailed,
@@ -488,6 +489,21 @@ def test_a_confirm_that_nobody_waits_for_any_more_harms_nothing(
     channel.publish_soon(b"leveret", queue).result(timeout=30)
 
     assert connection.statistics().recoveries == 0
+
+
+def test_a_callback_that_raises_closes_the_connection(target: Target, until: Wait) -> None:
+    with connect(target.url) as connection:
+        channel = connection.channel()
+        queue = channel.declare_queue(exclusive=True)
+        ended: list[bool] = []
+        deliveries = channel.consume(queue, no_ack=True)
+        deliveries.hand_to(lambda _: 1 / 0, lambda: ended.append(True))
+        channel.publish_soon(b"one", queue.name)
+        until(lambda: not connection.is_connected)
+
+        with pytest.raises(ConnectionLost, match="ZeroDivisionError"):
+            channel.publish(b"two", queue.name)
+        assert ended
 
 
 def test_messages_are_handed_to_a_function_until_the_end(

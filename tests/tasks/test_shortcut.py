@@ -187,3 +187,17 @@ def test_a_result_is_as_good_as_the_confirm_of_its_task():
         way.answered(SimpleNamespace(body=b"{}", properties=Properties(correlation_id=number)))
 
     assert (True, False) == (confirm.done(), other.done())
+
+
+@pytest.mark.parametrize("settle", [Future.cancel, lambda confirm: confirm.set_result(None)])
+def test_a_result_may_arrive_just_when_its_confirm_is_settled(settle):
+    way = shortcut.Shortcut(lambda _: None)
+    properties = Properties(correlation_id="1", headers={"x-answer-to": f"{REPLIES}.1"})
+    confirm, answered = Future(), []
+    reply = SimpleNamespace(body=b"{}", properties=properties)
+    confirm.add_done_callback(lambda _: answered.extend(way.answered(reply) for _ in range(2)))
+    way.sent(Outgoing("", "celery", properties, b"[]"), confirm)
+
+    settle(confirm)
+
+    assert 2 == len(answered)

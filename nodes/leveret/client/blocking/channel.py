@@ -7,7 +7,7 @@ tasks. What the methods do is said at length in `leveret.client.channel`.
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -174,13 +174,14 @@ class Channel(Declarations):
             )
 
         def told(pending: Outcome[None]) -> None:
-            if done.done() and not done.cancelled():
-                return
-            if done.set_running_or_notify_cancel():
+            try:
                 if pending.error is None:
                     done.set_result(None)
                 else:
                     done.set_exception(pending.error)
+            except InvalidStateError:  # any thread may have settled it
+                if done.cancelled():
+                    done.set_running_or_notify_cancel()
 
         connection = self._connection
         with connection._lock:

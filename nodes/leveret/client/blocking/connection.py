@@ -9,6 +9,7 @@ nobody has flushed. It holds the lock only while the core is at work, never whil
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import secrets
 import ssl
@@ -34,6 +35,8 @@ from .channel import Channel
 from .message import Message
 from .traffic import TICK_S, Traffic
 from .transport import Transport, dial
+
+log = logging.getLogger("leveret.client")
 
 
 def connect(
@@ -247,6 +250,12 @@ class Connection(Traffic):
             error = self._converse(transport, deadline)
         except OSError as gone:
             error = ConnectionLost(reason_of(gone))
+        except Exception as bug:
+            # Otherwise this thread would die, and every call would wait until its timeout.
+            log.exception("closed the connection, because an error occurred in its thread")
+            error = ConnectionLost(f"the connection was closed because of an error: {bug!r}")
+            with self._lock:
+                core.end(error)
         with self._lock:
             was_ready = core.was_ready
             self._transport = None

@@ -156,7 +156,7 @@ class Deliveries:
         """Have `take` called with each message as it comes; use no loop then.
 
         It is called in the connection's own thread, which saves a change of threads a message: it
-        must neither wait nor raise. ended: called when nothing more comes.
+        must not wait. If it raises, the connection closes. ended: called when nothing more comes.
 
         Example:
             >>> with connect(url) as connection, connection.channel() as channel:
@@ -171,12 +171,14 @@ class Deliveries:
         core = self._core
 
         def look() -> None:
-            while core.ready:
-                take(core.ready.popleft())  # type: ignore[arg-type]  # the core makes this kind
-            if core.is_over:
-                ended()
-            else:
-                core.notify = look
+            try:
+                while core.ready:
+                    take(core.ready.popleft())  # type: ignore[arg-type]  # the core makes this kind
+            finally:
+                if core.is_over:
+                    ended()
+                else:
+                    core.notify = look
 
         self._is_handed_over = True
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from typing import Final
 
 from leveret.client.core.message import BaseMessage
@@ -73,8 +74,9 @@ class Shortcut:
         """Handle a direct reply: a task has ended."""
         self.came(message)
         confirm = self._confirms.get(message.properties.correlation_id)
-        if confirm is not None and confirm.set_running_or_notify_cancel():
-            confirm.set_result(None)
+        if confirm is not None:
+            with suppress(InvalidStateError):  # it was confirmed or cancelled a moment ago
+                confirm.set_result(None)
 
     def offer(self, batch: Batch, recoveries: int) -> bool:
         """Write the address into a task that is called alone; return whether to greet again.
