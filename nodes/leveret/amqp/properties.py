@@ -218,6 +218,16 @@ class Properties:
         self._header = header
         return self
 
+    @classmethod
+    def read(cls, header: bytes) -> Properties:
+        """Do as `decode`, but decode everything now. That is faster if the headers are needed."""
+        self = cls.decode(header)
+        try:
+            self._unfold_headers()
+        except AmqpError:
+            return cls.decode(header)  # reading the malformed part raises it again
+        return self
+
     def encode(self, body_size: int) -> bytes:
         """The content header payload for a body of `body_size` octets.
 

@@ -320,7 +320,7 @@ class Connection(Traffic):
         self, stream: Stream, stop: Callable[[ClientError], None], handshake: trio.CancelScope
     ) -> None:
         core = self._core
-        size = CHUNK_MIN
+        size, deadline = CHUNK_MIN, handshake.deadline
         try:
             while core.wire.failure is None and core.state is not State.CLOSED:
                 data = await stream.receive(size)
@@ -332,8 +332,8 @@ class Connection(Traffic):
                     size = min(size * 2, CHUNK_MAX)
                 elif len(data) * 4 < size:
                     size = max(size // 2, CHUNK_MIN)
-                deadline = self._deadline(handshake.deadline, trio.current_time)
-                if deadline != handshake.deadline:
+                before, deadline = deadline, self._deadline(deadline, trio.current_time)
+                if deadline != before:
                     handshake.deadline = deadline
                 while core.is_full:
                     await self._reader.wait()

@@ -67,8 +67,10 @@ class TcpStream:
         plain = self._plain
         while plain is not None:
             await trio.lowlevel.wait_readable(plain)
-            with suppress(BlockingIOError):
+            try:
                 return plain.recv(size_max)
+            except BlockingIOError:
+                continue
         return await self._socket.recv(size_max)
 
     def close(self) -> None:

@@ -197,6 +197,23 @@ class AsyncResult(ResultBase, Generic[T]):
         self._check_comes()
         if (own := end_of(self.id)) is not None:
             return self._outcome(own, propagate=propagate)
+        meta = self.app.replies.meta(self.id)
+        if on_message is not None or not meta.is_ready:
+            meta = self._awaited(timeout, interval, on_message, on_interval)
+        value = self._outcome(meta, propagate=propagate)
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    wait = get
+
+    def _awaited(
+        self,
+        timeout: float | None,
+        interval: float | None,
+        on_message: Callable[[dict[str, Any]], object] | None,
+        on_interval: Callable[[], object] | None,
+    ) -> Meta:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         future = self.app.replies.ready(self.id, on_message)
         try:
@@ -211,7 +228,7 @@ class AsyncResult(ResultBase, Generic[T]):
                 with suppress(builtins.TimeoutError):
                     future.result(min(interval or INTERVAL_S, deadline - time.monotonic()))
                 on_interval()
-            meta = future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
+            return future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
         except builtins.TimeoutError:
             raise TimeoutError(
                 f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
@@ -219,12 +236,6 @@ class AsyncResult(ResultBase, Generic[T]):
             ) from None
         finally:
             self.app.replies.leave(self.id, future)
-        value = self._outcome(meta, propagate=propagate)
-        if callback is not None:
-            callback(self.id, value)
-        return value
-
-    wait = get
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._wait().__await__()

@@ -443,7 +443,7 @@ class ChannelCore:
                 event.body,
             )
             message.remaining = method.message_count
-            message._settlements = self.settlements
+            message._settlements, message._properties = self.settlements, None
             message._life = self.settlements.life
             if asked and isinstance(asked.method, spec.BasicGet) and asked.method.no_ack:
                 self.settlements.life.skip(message.delivery_tag)

@@ -171,6 +171,7 @@ class ConnectionCore:
                     continue
                 message: BaseMessage = event  # type: ignore[assignment]  # as we ask the parser
                 settlements = message._settlements = channel.settlements
+                message._properties = None
                 self.delivered += 1
                 if consumer.no_ack:
                     message._life = None

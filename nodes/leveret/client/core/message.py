@@ -23,6 +23,7 @@ class BaseMessage(Delivery):
 
     __slots__ = ("_life", "_properties", "_settlements", "remaining")
 
+    _properties: Properties | None
     _settlements: Settlements
     _life: Life | None
     """The one in which it came; None when there is nothing left to settle."""
@@ -32,11 +33,9 @@ class BaseMessage(Delivery):
     @property
     def properties(self) -> Properties:
         """The 14 properties, decoded when first read."""
-        try:
-            return self._properties
-        except AttributeError:
-            self._properties: Properties = Properties.decode(self.header)
-            return self._properties
+        if self._properties is None:
+            self._properties = Properties.read(self.header)
+        return self._properties
 
     @property
     def headers(self) -> Table:
