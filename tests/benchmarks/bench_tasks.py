@@ -6,7 +6,7 @@ Tasks that do nothing, in JSON. "many" calls them by groups of 100, with results
 waits for each result before the next call. CPU is user and system time a task, of the caller, of
 the worker with its processes, and of the broker, from /proc. The last column is how long a worker
 takes from its start to its first result. The contenders take turns, and each figure is the median
-of its rounds. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
+of its runs. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
 Redis, if their servers and the package redis are installed, and on a Leveret node. The last lines
 compare us with each.
 """
@@ -24,6 +24,8 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -42,6 +44,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 ROOT = Path(__file__).parents[2]
+TURNS = 7
+"""Runs of "one" in each round. Each is short, so a busy moment of the machine could spoil it."""
 
 APP = """
 import os
@@ -227,7 +231,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=CONTENDERS, action="append")
     options = parser.parse_args()
-    runs = {"many": options.count, "without": options.count, "one": options.count // 10}
+    runs = [("many", options.count), ("without", options.count)]
+    runs += [("one", options.count // 10)] * TURNS
     found: dict[tuple[str, str], list[Figures]] = {}
     starts: dict[str, list[float]] = {}
     with ExitStack() as stack:
@@ -237,16 +242,18 @@ def main() -> None:
         kinds = dict.fromkeys(CONTENDERS[name][1] for name in names)
         brokers = {kind: start_broker(kind, folder, stack) for kind in kinds}
         for _ in range(options.rounds):
-            for name in names:
-                side, kind = CONTENDERS[name]
-                broker = brokers[kind]
-                if broker is None:
-                    continue
-                with running(side, folder, broker.url) as (caller, worker, start_s):
-                    starts.setdefault(name, []).append(start_s)
-                    for what, count in runs.items():
-                        figures = measure(caller, worker, broker.pid, what, count)
-                        found.setdefault((what, name), []).append(figures)
+            with ExitStack() as started:
+                measures = {}
+                for name in names:
+                    side, kind = CONTENDERS[name]
+                    if (broker := brokers[kind]) is not None:
+                        caller, worker, start_s = started.enter_context(
+                            running(side, folder, broker.url)
+                        )
+                        starts.setdefault(name, []).append(start_s)
+                        measures[name] = partial(measure, caller, worker, broker.pid)
+                for (what, count), name in product(runs, measures):
+                    found.setdefault((what, name), []).append(measures[name](what, count))
     columns = ("tasks/s", "caller µs", "worker µs", "broker µs", "p50 ms", "p99 ms")
     print(f"{'':26}" + "".join(f"{column:>11}" for column in (*columns, "start s")))
     medians = {
