@@ -177,9 +177,8 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                f"cannot save Raft term {term} (vote: {voted_for}), because the log already has "
-                f"term {self.term} (vote: {self.voted_for}). The term must never decrease, and a "
-                "vote must not change within a term"
+                "cannot go back to an earlier Raft term, or change a vote (saved: term "
+                f"{self.term}, vote {self.voted_for}; requested: term {term}, vote {voted_for})"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1

@@ -384,8 +384,8 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             return last, matched_term if matched == last else log.term_at(last), [], matched
         if matched < last and matched < self.core.commit_index:
             raise SafetyViolation(
-                f"the leader and this node have different log entries at index {matched + 1}, "
-                "although this entry is committed; please report this"
+                f"the leader's log contradicts the committed entry {matched + 1} on this node; "
+                "please report this"
             )
         return matched, matched_term, new, matched
 
