@@ -85,7 +85,7 @@ A size is a number of bytes, or a text such as `"64MiB"` or `"50MB"`. `"64M"` me
 A duration is a number of seconds, or a text such as `"10s"`, `"500ms"` or `"5min"`.
 Text files must be in UTF-8 or UTF-16.
 Certificates and keys must be in PEM format. Keys must not have a pass phrase.
-In the TOML file, paths are relative to the folder that contains this file.
+In the TOML file, paths are relative to the TOML file's own folder.
 In a variable or an option, paths are relative to the current folder.
 
 `leveret config show` prints each value and where it comes from.

@@ -114,8 +114,8 @@ class NodeSection:
     anonymous_user: str = TEXT(
         "guest",
         "MQTT, STOMP, AMQP 1.0 and stream clients that send no credentials are logged in as this"
-        " user. `guest` can log in only from the node's own machine. For clients on other machines,"
-        " choose another user. If the value is empty, clients without credentials can't log in.",
+        " user. `guest` can log in only from the node's own machine. To allow remote clients,"
+        " change this setting to another user. If it is empty, all clients need credentials.",
     )
     password_hash: str = TEXT(
         "scrypt",
@@ -129,8 +129,8 @@ class NodeSection:
         "Number of processes that the node runs. The processes share the node's ports. Each"
         " process is a member of the cluster and has its own data. Before you lower the number,"
         " remove the extra processes from the cluster. Otherwise, the node refuses to start, and"
-        " tells you what to do. `auto` starts one process per CPU. If the node already has more"
-        " processes than CPUs, `auto` keeps them all. Each process gets an equal share of the"
+        " tells you what to do. `auto` starts one process per CPU, but never fewer processes than"
+        " the node had before the restart. Each process gets an equal share of the"
         " following limits: `node.memory_watermark`, `limits.connections`,"
         " `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
         within=(None, PROCESSES_MAX),
@@ -210,9 +210,9 @@ class AmqpSection:
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses that the node announces to clients that don't use TLS. You need this setting if"
-        " clients can't reach the addresses in `listen`. Typical cases are a container, a load"
-        " balancer, or a node that listens on `0.0.0.0`.",
+        "The node tells clients to use these addresses for connections without TLS. Set them if"
+        " clients can't reach the default addresses, for example because the node runs in a"
+        " container or behind a load balancer.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
@@ -268,7 +268,8 @@ class AmqpSection:
         "RabbitMQ",
         "The node introduces itself to clients by this name, in the server property `product`."
         " Some libraries depend on this name. For example, Celery sets its prefetch limit"
-        " differently for RabbitMQ. The property `broker` always contains `Leveret`.",
+        " differently for RabbitMQ. To detect Leveret, check for the server property `broker`,"
+        " whose value is always `Leveret`.",
     )
     server_version: str = TEXT(
         "3.13.7",
@@ -284,7 +285,7 @@ class MqttSection:
         (), "Addresses for MQTT without TLS, usually port 1883."
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for MQTT with TLS, usually port 8883. The certificates are set in `[amqp]`."
+        (), "Addresses for MQTT with TLS, usually port 8883. MQTT shares AMQP's TLS certificates."
     )
     websocket: bool = BOOLEAN(
         False,
@@ -308,7 +309,7 @@ class StompSection:
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for STOMP with TLS, usually port 61614. The certificates are set in `[amqp]`.",
+        "Addresses for STOMP with TLS, usually port 61614. STOMP shares AMQP's TLS certificates.",
     )
     websocket: bool = BOOLEAN(
         False,
@@ -327,10 +328,10 @@ class StreamSection:
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol with TLS, usually port 5551. The certificates are set"
-        " in `[amqp]`. If you run several processes (`node.processes`), each gets its own port."
-        " These ports count down (5551, 5550, and so on), so that they don't collide with the"
-        " ports in `listen`.",
+        "Addresses for the stream protocol with TLS, usually port 5551. This protocol shares"
+        " AMQP's TLS certificates. If you run several processes (`node.processes`), each gets its"
+        " own port. These ports count down (5551, 5550, and so on), so that they don't collide"
+        " with the ports in `listen`.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
@@ -340,8 +341,7 @@ class StreamSection:
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Address that the node announces to stream clients that use TLS. The node's certificate"
-        " must contain the announced host.",
+        "Like `advertise`, but with TLS. The node's certificate must contain the announced host.",
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
 
@@ -370,8 +370,8 @@ class ProcessorsSection:
     web_hosts: tuple[Listed, ...] = HOSTS(
         (),
         "Hosts that processors can send web requests to. You can list host names, patterns such as"
-        " `*.example.com`, IP addresses and networks. Without a port, an entry allows ports 80 and"
-        " 443. If a listed name resolves to a private IP address, the node blocks the request"
+        " `*.example.com`, IP addresses and networks. The default ports are 80 and 443."
+        " If a listed name resolves to a private IP address, the node blocks the request"
         " unless you also list that address. A processor that needs an unlisted host pauses until"
         " you add the host. The list must be the same on all nodes.",
     )
@@ -388,7 +388,7 @@ class ManagementSection:
         " page is off.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for HTTPS, usually port 15671. The certificate and key are set in `[amqp]`."
+        (), "Addresses for HTTPS, usually port 15671. HTTPS shares AMQP's TLS certificate and key."
     )
     metrics_listen: tuple[Address, ...] = ADDRESSES(
         (),
@@ -469,7 +469,7 @@ class StorageSection:
 
 @dataclass(frozen=True, kw_only=True)
 class ConsensusSection:
-    """How queues are replicated. A Raft group is a set of queues that are replicated together."""
+    """How queues are replicated. Several queues share one replicated log, called a Raft group."""
 
     shards: int = INTEGER(
         8,
@@ -480,10 +480,10 @@ class ConsensusSection:
     )
     copies: int = INTEGER(
         3,
-        "Number of replicas of each queue. Use the same number on all nodes. A queue never has"
-        " more replicas than the cluster has nodes. Users, exchanges and other definitions are"
-        " stored on every node. This setting also decides how many nodes vote on changes to the"
-        " definitions. But a cluster of five or more nodes always has at least five voters.",
+        "Number of replicas of each queue, at most one per node. Use the same number on all nodes."
+        " Definitions, such as users and exchanges, are stored on every node. To change a"
+        " definition, the cluster holds a vote. In clusters of up to four nodes, `copies` is also"
+        " the number of voters. Larger clusters have five voters, or more if `copies` is higher.",
         within=(1, 7),
     )
     replace_after_s: float = SECONDS(
@@ -566,8 +566,8 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Maximum size of a connection's messages in flight. A message is in flight until the"
-        " cluster has stored it.",
+        "Maximum total size of the messages that one connection has published and that the cluster"
+        " hasn't stored yet.",
         within=(64 * KIB, GIB),
         at_limit="At the limit, the node stops reading from the connection until some of the"
         " messages are stored. Nothing is lost. A connection's uncommitted transactions are"
@@ -588,9 +588,9 @@ class LimitsSection:
         "Like `in_flight_bytes`, but for all connections of this node together.",
         within=(MIB, 64 * GIB),
         at_limit="At the limit, the node stops reading from publishers until a quarter of this"
-        " space is free again. Consumers keep running. Partly received messages are counted"
-        " separately. If they alone reach the limit, their connections take turns: the node"
-        " finishes reading one message before it continues with the next.",
+        " space is free again. Consumers keep running. A second limit of the same size applies to"
+        " messages that have only partly arrived. At that limit, the node reads the rest of these"
+        " messages one message at a time.",
     )
 
 
@@ -600,9 +600,9 @@ class TracingSection:
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "Memory for recording events about tasks, dead letters and traced messages. A value of 0"
-        " turns recording off. In a cluster, each node also keeps a backup of another node's"
-        " events, in case that node fails. The backup counts towards the same limit.",
+        "The node records what happens to tasks, dead letters and traced messages. This setting"
+        " limits the memory for these events; 0 turns recording off. In a cluster, this memory"
+        " also holds a backup of another node's events, in case that node fails.",
         within=(0, 4 * GIB),
         at_limit="When the memory is full, the oldest events are dropped.",
     )
