@@ -550,7 +550,10 @@ async def test_no_page_has_what_axe_calls_a_barrier(driver, scheme: str) -> None
     found = {}
 
     def steps(visitor: Visitor) -> None:
-        prefers = [{"name": "prefers-color-scheme", "value": scheme}]
+        prefers = [
+            {"name": "prefers-color-scheme", "value": scheme},
+            {"name": "prefers-reduced-motion", "value": "reduce"},  # or axe sees colours that fade
+        ]
         driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": prefers})
         visitor.log_in()
         visitor.see("1 node running")
