@@ -225,8 +225,8 @@ class Processes:
             for member in list(self.members):
                 if not await self._renewed(member):
                     log.error(
-                        "stopped restarting the node's processes, because one of them did not "
-                        "become ready. Fix the cause, then send SIGHUP to restart them again",
+                        "the restart is incomplete, because one of the node's processes did not "
+                        "become ready. Fix the cause, then send SIGHUP again",
                         extra={"number": member.number, "within_s": RENEWED_WITHIN_S},
                     )
                     break

@@ -74,7 +74,9 @@ def add_past(
         return
     texts = query[f"{kind}_age"], query.get(f"{kind}_incr", "5")
     if not all(text.isdecimal() for text in texts):
-        raise bad_request(f"the parameters {kind}_age and {kind}_incr must each be a number of seconds")
+        raise bad_request(
+            f"the parameters {kind}_age and {kind}_incr must each be a number of seconds"
+        )
     every_s = PAST_EVERY_MS // 1000
     step = max(int(texts[1]) // every_s, 1)
     count = min(min(int(texts[0]), AGE_MAX_S) // (step * every_s) + 1, SAMPLES_SHOWN_MAX)

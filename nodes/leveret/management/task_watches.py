@@ -240,9 +240,8 @@ class Watches:
                 raise CallError(
                     503,
                     "unavailable",
-                    "the Tasks page is open for too many users or virtual hosts at once. A node "
-                    f"serves at most {WATCHES_MAX} combinations of user and virtual host. Close "
-                    "the pages that you do not need, and try again later",
+                    f"too many Tasks pages are open (the limit is {WATCHES_MAX}). Close the pages "
+                    "that you do not need, and try again later",
                 )
             watch = self._watches[key] = Watch()
             watch.look()

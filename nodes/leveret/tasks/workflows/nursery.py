@@ -32,8 +32,8 @@ class Nursery:
         coroutine = function(*args) if inspect.iscoroutinefunction(function) else None
         if coroutine is None:
             raise TypeError(
-                f"start_soon takes an async function, not {function!r}. To run ordinary code or a "
-                "task such as add, write start_soon(flow.call, add, …)"
+                f"start_soon takes an async function, not {function!r}. To start a task or a "
+                "plain function, write start_soon(flow.call, my_task, …)"
             )
         self._count += 1
         branch = Branch(f"{self._place}.{self._count}", coroutine, self._ended)

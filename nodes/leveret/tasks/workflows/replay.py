@@ -101,8 +101,8 @@ class Replay:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                "the code no longer matches the run's history: the old code gave up waiting for "
-                f"step {step.place}, but the new code does not. Restore the old code, or mark the "
+                f"the code no longer matches the run's history. Step {step.place} has already "
+                "ended, but the new code still waits for it. Restore the old code, or mark the "
                 "change with flow.version"
             )
         elif kind in {records.DONE, records.FAILED}:
