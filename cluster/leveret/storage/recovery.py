@@ -194,7 +194,7 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            f"the file is damaged within its first {size} bytes, which were already safely on disk",
+            f"the file was damaged after it was saved (the saved part has {size} bytes)",
         )
 
 

@@ -216,7 +216,7 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        f"the file is damaged within its first {durable} bytes, which were "
-                        "already safely on disk",
+                        f"the file was damaged after it was saved (the saved part has {durable} "
+                        "bytes)",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

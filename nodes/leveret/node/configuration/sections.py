@@ -503,8 +503,8 @@ class ConsensusSection:
     )
     heartbeat_s: float = SECONDS(
         0.1,
-        "Time between heartbeats. Heartbeats show the nodes of a Raft group that their leader is"
-        " still alive. The value must be less than half of `election_timeout_min_s`.",
+        "Time between heartbeats. The leader of a Raft group sends them to show that it is still"
+        " alive. The value must be less than half of `election_timeout_min_s`.",
         within=(0.01, 10),
     )
     election_timeout_min_s: float = SECONDS(
@@ -566,8 +566,8 @@ class LimitsSection:
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Maximum total size of the messages that one connection has published and that the cluster"
-        " hasn't stored yet.",
+        "Limits how much data one connection may have in flight. A published message is in flight"
+        " until the cluster has stored it.",
         within=(64 * KIB, GIB),
         at_limit="At the limit, the node stops reading from the connection until some of the"
         " messages are stored. Nothing is lost. A connection's uncommitted transactions are"

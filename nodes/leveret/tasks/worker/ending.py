@@ -240,8 +240,7 @@ class Endings:
             except PublishRefused as error:
                 to = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
-                    "a task has ended, but the worker could not send its messages (routing keys: "
-                    "%s); trying again. Reason: %s",
+                    "could not publish to %s after a task ended; trying again. Reason: %s",
                     to,
                     error,
                 )
