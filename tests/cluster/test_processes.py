@@ -63,7 +63,7 @@ def test_two_processes_are_one_node_and_later_one_process_has_all(
         lambda: find_node(node.data, None, is_any_member=True) == folders[1], explain=node.log_text
     )
     wait_until(
-        lambda: node.log_text().count("is ready for clients number=1") == 2,
+        lambda: node.log_text().count("now accepts clients number=1") == 2,
         explain=node.log_text,
     )
     assert ask_once(folders[1], "status", NodeStatus).pid == second.pid

@@ -139,7 +139,7 @@ class Processes:
                     member.state, member.up_since = State.UP, trio.current_time()
                     member.served.set()
                     log.info(
-                        "one of the node's processes is ready for clients",
+                        "one of the node's processes now accepts clients",
                         extra={"number": member.number, "pid": member.pid},
                     )
             for member in self.members:
