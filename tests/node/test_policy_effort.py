@@ -30,5 +30,5 @@ def test_a_pattern_that_is_given_up_for_many_names_is_refused(
     hard = [f"shop.orders.created.v{number}.retry.later-dlqx" for number in range(6)]
 
     policies._check_effort(model_with("orders-dlq", *hard[:2]), "/", NESTED)
-    with pytest.raises(ControlError, match=r"too slow on several existing names, such as 'shop\."):
+    with pytest.raises(ControlError, match=r"too long to match against names such as 'shop\."):
         policies._check_effort(model_with("orders-dlq", *hard), "/", NESTED)

@@ -177,8 +177,8 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                "cannot go back to an earlier Raft term, or change a vote (saved: term "
-                f"{self.term}, vote {self.voted_for}; requested: term {term}, vote {voted_for})"
+                f"refused to save term {term} with vote {voted_for}. This would contradict the "
+                f"saved term {self.term} with vote {self.voted_for}"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1

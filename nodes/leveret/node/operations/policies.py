@@ -72,7 +72,7 @@ def _check_effort(model: Model, vhost: str, text: str) -> None:
     if len(hard) == HARD_NAMES_MAX:
         raise ControlError(
             "refused",
-            f"the pattern {text!r} is too slow on several existing names, such as {hard[0]!r}",
+            f"the pattern {text!r} takes too long to match against names such as {hard[0]!r}",
             remedy=(
                 "avoid a repetition inside a repetition: write ^[\\w.]+$ instead of ^(\\w+[.]?)+$"
             ),

@@ -93,9 +93,8 @@ class Replay:
         elif kind == records.VERSION:
             if record.name not in self._versions and record.step != RETIRED:
                 raise Mismatch(
-                    "the code no longer matches the run's history. The history has a call to "
-                    f"flow.version({record.name!r}) at this point, but the current code does not "
-                    "make that call"
+                    "the code no longer matches the run's history: the old code called "
+                    f"flow.version({record.name!r}), but the new code does not"
                 )
         elif (step := scheduler.find(record.place, record.name)) is None:
             return
