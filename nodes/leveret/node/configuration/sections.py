@@ -114,8 +114,8 @@ class NodeSection:
     anonymous_user: str = TEXT(
         "guest",
         "MQTT, STOMP, AMQP 1.0 and stream clients that send no credentials are logged in as this"
-        " user. `guest` can log in only from the node's own machine. To allow remote clients,"
-        " change this setting to another user. If it is empty, all clients need credentials.",
+        " user. To allow such clients from other machines, choose a user other than `guest`. If"
+        " the setting is empty, all clients need credentials.",
     )
     password_hash: str = TEXT(
         "scrypt",
