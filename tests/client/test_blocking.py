@@ -239,15 +239,12 @@ LEAVES = [
 
 @pytest.mark.parametrize("leave", LEAVES)
 def test_however_a_loop_ends_its_consumer_is_cancelled_and_the_rest_returns_in_order(
-    target: Target, channel: Channel, queue: str, until: Wait, leave: Callable[[Channel, str], int]
+    channel: Channel, queue: str, until: Wait, leave: Callable[[Channel, str], int]
 ) -> None:
     with channel.publisher(queue) as publisher:
         for number in range(150):  # more than a consumer is given ahead
             publisher.send(b"%d" % number)
     got = [leave(channel, queue) for _ in range(3)]
-    if target.kind == "cluster" and len(set(got)) == 2:
-        # If the queue's leader changes, the new one may deliver an acknowledged message again.
-        got = list(dict.fromkeys([*got, leave(channel, queue)]))
 
     assert got == [0, 1, 2]
     assert channel.declare_queue(queue, passive=True).consumer_count == 0

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -14,12 +12,9 @@ import pika
 import pytest
 
 from chaos.load import Consumer, Publisher
-from leveret.cli.ask import ask_once
-from leveret.node.operations.replies import NodeStatus
 from tests.support import nodes
+from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess
-
-SPREAD_WITHIN_S = 15.0
 
 
 class Cluster:
@@ -47,21 +42,6 @@ class Cluster:
         for member in self.members:
             member.wait_ready()
 
-    def wait_spread(self) -> None:
-        """Wait a while until each member leads as many groups as the others.
-
-        A leader that moves to its own node in the middle of a test marks what nobody has seen.
-        """
-        first = self.members[0].arguments
-        data = Path(first[first.index("--data-dir") + 1])
-        deadline = time.monotonic() + SPREAD_WITHIN_S
-        while time.monotonic() < deadline:
-            groups = ask_once(data, "status", NodeStatus).groups
-            led = Counter(group.leader for group in groups)
-            if len(led) == len(self) and len(set(led.values())) == 1:
-                return
-            time.sleep(0.1)
-
     def kill_all(self) -> None:
         for member in self.members:
             member.kill()
@@ -81,7 +61,7 @@ def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluste
 def cluster(running_cluster: Cluster) -> Cluster:
     """Three nodes that are well, and whose leaders are where they stay."""
     running_cluster.heal()
-    running_cluster.wait_spread()
+    wait_spread(running_cluster.members)
     return running_cluster
 
 

@@ -13,6 +13,7 @@ from leveret.node.operations.entities import QueueSeen
 from leveret.node.operations.replies import Listed, NodeStatus
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
+from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import wait_until
 
@@ -126,7 +127,7 @@ def test_a_node_that_was_away_goes_by_the_policies_that_it_missed(
 
     set_policy(cluster[away + 1], name, max_length=2)
     cluster.heal()
-    cluster.wait_spread()
+    wait_spread(cluster.members)
 
     assert seen(cluster[away], name).effective_policy_definition == {"max-length": 2}
     with pika.BlockingConnection(pika.URLParameters(cluster.url(away))) as connection:

@@ -7,6 +7,7 @@ import pytest
 from leveret.tasks import App
 from tests.foreign.conftest import WITHIN_S, noted, wait_until
 from tests.foreign.task_kills import FARM, Workers, run
+from tests.support.leaders import wait_spread
 
 
 @pytest.mark.parametrize("victim", ["worker", "leader"])
@@ -15,6 +16,7 @@ def test_killed_processes_lose_no_task(cluster, tmp_path, victim):
 
 
 def test_a_long_task_runs_once_though_its_worker_loses_its_node(cluster, tmp_path):
+    wait_spread(cluster.members)
     (tmp_path / "farm.py").write_text(FARM)
     runs = tmp_path / "runs-long"
     workers = Workers(tmp_path, cluster.urls, tmp_path / "runs")
@@ -23,13 +25,11 @@ def test_a_long_task_runs_once_though_its_worker_loses_its_node(cluster, tmp_pat
             result = app.signature("long").apply_async()
             wait_until(lambda: noted(runs), "the task runs")
             time.sleep(12)  # what runs for ten seconds is claimed
-            # Two, if the healed cluster moved the queue's leader before the task was claimed.
-            before = noted(runs)
-            cluster.kill(int(before[0][1]))  # w0@farm, or w1@farm
+            cluster.kill(int(noted(runs)[0][1]))  # w0@farm, or w1@farm
 
             assert "done" == result.get(timeout=WITHIN_S)
             time.sleep(6)  # who was given it again has looked by then
     finally:
         workers.end()
 
-    assert before == noted(runs)
+    assert 1 == len(noted(runs))
