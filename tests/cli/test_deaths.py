@@ -128,11 +128,15 @@ def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
 @pytest.mark.parametrize("name", ["works_once", "waits_once"])
 def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
     Path("slow.py").write_text(
+        "import time\n"
         "from leveret.tasks.worker import answers, lanes\n"
         "from leveret.tasks.worker.credit import Credit\n"
+        "from leveret.tasks.worker.record import Record\n"
         "answers.STORED_WITHIN_S = lanes.STORED_WITHIN_S = 600.0\n"
         "answers.is_recent = bool\n"
         "Credit.ahead = 100\n"
+        "note = Record.answers\n"
+        "Record.answers = lambda *args: time.sleep(0.3) or note(*args)\n"
     )
     with worker("-I", "slow", "-l", "info", "-f", "w.log"):
         result = getattr(farm, name).delay()

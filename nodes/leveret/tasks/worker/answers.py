@@ -95,11 +95,15 @@ class Answers:
         channel, to = way
         self._told[request.id] = result
         # In this order: who ends a task notes that it is revoked, and then looks at `_told`.
-        if self._registry.is_revoked(request) or not channel.publish_now(
-            result.body, to, properties=_short(result.properties)
-        ):
-            self._told.pop(request.id, None)
-        elif self._record is not None:  # behind it, since the caller waits
+        if not self._registry.is_revoked(request):
+            self._note(request, result)
+            if channel.publish_now(result.body, to, properties=_short(result.properties)):
+                return
+        self._told.pop(request.id, None)
+
+    def _note(self, request: Request, result: Outgoing) -> None:
+        """Keep a result for the worker's next process, before any caller can have it."""
+        if self._record is not None:
             self._record.answers(request, result)
 
     async def report(self, request: Request, ended: Ended) -> None:
@@ -134,10 +138,9 @@ class Answers:
         if way is None:
             return
         channel, to = way
+        self._note(request, result)
         with suppress(ClientError):
             await channel.publish(result.body, to, properties=_short(result.properties))
-        if self._record is not None:
-            self._record.answers(request, result)
         # What waits is not acknowledged, and the broker must go on sending tasks meanwhile.
         if self._waiting >= self._credit.ahead // 2:
             self._store()

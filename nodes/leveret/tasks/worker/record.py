@@ -128,7 +128,7 @@ class Record:
             self._write(start, value)
 
     def answers(self, request: Request, result: Outgoing) -> None:
-        """Note that a caller has a result that isn't stored yet."""
+        """Note that a caller gets a result that isn't stored yet."""
         start = self._slots.get(id(request)) or (self._free.pop() if self._free else 0)
         if start:
             self._slots[id(request)] = start
