@@ -37,6 +37,8 @@ PAGES = sorted(
 LINK = re.compile(r"\]\((?!https?:|mailto:)([^)#\s]*)(?:#([^)\s]*))?\)")
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 CITED_TEST = re.compile(r"`(tests/[\w/]+\.py)(?:::(\w+))?`")
+# Four or more plain words in a row: the part of a message that has no values in it.
+PHRASE = re.compile(r"(?<![\w'=/.-])[A-Za-z][a-z]*(?: [a-z]+(?![\w'=/-])){3,}")
 CONVERSATIONS = (
     "README.md",
     "docs/tutorial/first-message.md",
@@ -143,6 +145,32 @@ def test_a_page_names_only_tests_that_exist(page: Path) -> None:
             missing.append(f"{file}::{test}")
 
     assert [] == missing
+
+
+def test_the_guides_quote_only_messages_that_exist() -> None:
+    """People search the guides for the text of an error."""
+    texts = "\n".join(
+        node.value
+        for top in ("cluster", "nodes", "chaos")
+        for path in (ROOT / top).rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    )
+    quoted = set()
+    for page in (ROOT / "docs/guides").glob("*.md"):
+        text = page.read_text(encoding="utf-8")
+        spans = [span for _, span in re.findall(r"(`+)(.+?)\1", FENCE.sub("", text))]
+        spans += re.findall(r"(?m)^leveret: (.*)", text)
+        quoted |= {
+            phrase
+            for span in spans
+            if not span.startswith(("leveret ", "celery ", "python ", "pip "))
+            for phrase in PHRASE.findall(span)
+        }
+    of_the_first_build = {"catalog snapshot of unknown version"}
+
+    assert "the disk has free space again" in quoted
+    assert of_the_first_build == {phrase for phrase in quoted if phrase not in texts}
 
 
 def test_decision_records_are_numbered_without_gaps_and_listed() -> None:

@@ -147,7 +147,7 @@ def test_until_others_have_the_copies_of_a_dead_node_it_is_said_that_they_are_mi
         assert shards == sum(move.group > 0 for move in moves) > 0
         (reason,) = {move.waits_for for move in moves}
         assert (
-            f"n{gone} is down, and other nodes get the replicas in 10 min; to move them at once"
+            f"n{gone} is down; the replicas will move to other nodes in 10 min. To move them now"
             in reason
         )
 

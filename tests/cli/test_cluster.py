@@ -125,7 +125,10 @@ def test_a_node_that_is_killed_while_it_starts_ends_all(
 
 @pytest.mark.parametrize(
     ("offset", "said"),
-    [(1, "node-2 cannot use {}:"), (20_000, "node-1 cannot use {} for the other nodes:")],
+    [
+        (1, "node-2 cannot open its AMQP port {}:"),
+        (20_000, "node-1 cannot open its cluster port {}:"),
+    ],
 )
 def test_a_port_that_is_taken_is_told_before_any_node_starts(
     tmp_path: Path, offset: int, said: str

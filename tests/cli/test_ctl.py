@@ -219,7 +219,7 @@ def test_cluster_status_says_what_an_upgrade_waits_for_and_what_was_put_aside(
     assert "Format 1. To use format 2, upgrade n2 (0.1.0), n3 (down)." in before
     assert "skipped" not in before
     assert "Format 2, which all nodes support." in after
-    assert "3 commands in the log were skipped" in after
+    assert "skipped 3 commands in its Raft log" in after
 
 
 def groups(*seen: GroupSeen) -> ClusterStatus:

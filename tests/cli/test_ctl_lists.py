@@ -139,7 +139,7 @@ def test_nodes_that_tell_nothing_are_named_beside_the_list(folder: Path) -> None
     assert 0 == result.exit_code
     assert "orders\n" == result.stdout
     assert (
-        "leveret: node-3 did not answer: the counts of some queues are missing in the list\n"
+        "leveret: node-3 did not answer: the list lacks the message counts of some queues\n"
         == result.stderr
     )
 

@@ -51,7 +51,7 @@ def test_a_commands_help_has_examples_and_exit_codes_on_lines_of_their_own(comma
 def test_show_prints_every_value_with_origin_and_description() -> None:
     result = run("config", "show", "--set", "amqp.heartbeat_s=30s")
 
-    assert "amqp.heartbeat_s = 30s  (flag --set)\n    The heartbeat interval" in result.output
+    assert "amqp.heartbeat_s = 30s  (flag --set)\n    The node proposes" in result.output
     assert all(f"{name} = " in result.output for name in SETTINGS)
 
 

@@ -91,7 +91,7 @@ def test_a_folder_is_for_one_node(tmp_path: Path) -> None:
     ("behaviour", "code", "text"),
     [
         ("corrupt", 4, "is damaged: journal/00000001, offset 4711"),
-        ("bug", 70, "an error in Leveret ended the node. Confirmed messages are"),
+        ("bug", 70, "crashed because of an error in Leveret. Confirmed messages are"),
     ],
 )
 def test_the_exit_code_tells_what_failed(

@@ -272,7 +272,7 @@ class Stranger:
 @pytest.mark.parametrize(
     ("answer", "says"),
     [
-        (b"HTTP/1.1 400 Bad Request", "it is a port for HTTP; the port for AMQP is usually 5672"),
+        (b"HTTP/1.1 400 Bad Request", "this is an HTTP port; the AMQP port is usually 5672"),
         (b"\x15\x03\x01\0\2\2F", "the port requires TLS: write amqps://"),
         (b"AMQP\0\1\0\0", "the other side does not speak AMQP 0-9-1: it answers b'AMQP"),
         (b"", "the port may require TLS (amqps://), or may not speak AMQP"),
@@ -295,7 +295,7 @@ async def test_what_is_no_broker_is_told_by_its_answer(
 async def test_last_words_are_heard_though_nothing_can_be_said(autojump_clock: MockClock) -> None:
     stranger = Stranger(b"HTTP/1.1 400 Bad Request", is_deaf=True)
 
-    with pytest.raises(ConnectFailed, match="it is a port for HTTP"):
+    with pytest.raises(ConnectFailed, match="this is an HTTP port"):
         async with connect("amqp://h", dial=stranger.dial):
             pass
 
@@ -357,7 +357,7 @@ async def test_what_is_not_entered_says_what_to_do(autojump_clock: MockClock) ->
     async with connection:
         with pytest.raises(Misuse, match="async with connection"):
             await connection.channel().declare_queue("q")
-        with pytest.raises(Misuse, match="opened only once"):
+        with pytest.raises(Misuse, match="already opened once"):
             await connection.__aenter__()
 
 
@@ -368,7 +368,7 @@ async def test_another_thread_is_told_where_a_connection_belongs() -> None:
         def elsewhere() -> None:
             trio.run(channel.publish, b"stray", "q")
 
-        with pytest.raises(Misuse, match="belongs to the thread"):
+        with pytest.raises(Misuse, match="opened in another thread"):
             await trio.to_thread.run_sync(elsewhere)
 
 
@@ -378,7 +378,7 @@ async def test_two_tasks_cannot_share_a_consumer(autojump_clock: MockClock) -> N
         async with channel.consume("q") as deliveries, trio.open_nursery() as nursery:
             nursery.start_soon(anext, deliveries)
             await wait_all_tasks_blocked()
-            with pytest.raises(Misuse, match="another task is already waiting"):
+            with pytest.raises(Misuse, match="two trio tasks are reading"):
                 await anext(deliveries)
             nursery.cancel_scope.cancel()
 

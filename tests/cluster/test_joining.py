@@ -129,5 +129,5 @@ def test_a_newcomer_with_a_wrong_token_is_refused_in_words(
 
     assert 2 == newcomer.wait_ended()
     for log in (newcomer.log_text(), growing[0].log_text()):
-        assert "the new node has the token of another cluster, or somebody is" in log
+        assert "the new node could not prove that it has the cluster's token" in log
         assert "Traceback" not in log

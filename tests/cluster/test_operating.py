@@ -150,7 +150,7 @@ def test_what_a_dead_node_led_is_shared_out_by_a_rebalance(cluster: Cluster) -> 
     [
         (
             ("transfer", "77", "node-2"),
-            "no group 77; the groups have the numbers 0 (the catalog) to 8",
+            "no Raft group 77; the groups are numbered from 0 to 8",
         ),
         (("transfer", "3", "node-9"), "there is no node 'node-9'; the nodes are: node-1"),
         (("remove", "node-9", "--yes"), "there is no node 'node-9'; the nodes are: node-1"),
@@ -211,7 +211,7 @@ def test_a_node_alone_grows_to_two_by_the_command_that_it_gives(tmp_path: Path) 
         first.start()
         alone = ctl("cluster", "add", "--data-dir", str(data_of(first)))
         assert 6 == alone.returncode
-        assert "start the node again with --peer-listen HOST:25672. HOST is" in alone.stderr
+        assert "restart the node with --peer-listen HOST:25672" in alone.stderr
         assert 0 == first.stop()
 
         first.arguments += ["--peer-listen", f"127.0.0.1:{nodes.free_port()}"]

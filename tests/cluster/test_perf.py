@@ -162,7 +162,7 @@ def test_a_queue_that_is_there_with_other_arguments_is_code_6(
     channel.queue_declare("different", durable=False)
 
     with perf(single.urls[0], "-u", "different", "-C", "1") as program:
-        program.wait_for("exists with another 'durable'")
+        program.wait_for("exists with a different 'durable'")
         assert 6 == program.end(within_s=END_WITHIN_S)
 
 

@@ -57,7 +57,7 @@ def test_one_of_two_nodes_goes_on_alone_when_the_other_is_lost(pair: Cluster) ->
     assert kept == drain(pair, 0, "kept", 50)
     pair[0].restart()
     again = ctl("cluster", "survive", "--yes", "--data-dir", folder)
-    assert "can already work alone" in again.stderr
+    assert "is already running as a cluster of one" in again.stderr
 
 
 def test_of_two_nodes_none_is_removed_while_it_is_down(pair: Cluster) -> None:
@@ -71,7 +71,7 @@ def test_of_two_nodes_none_is_removed_while_it_is_down(pair: Cluster) -> None:
     done = ctl("cluster", "remove", "node-2", "--yes", "--data-dir", str(folder))
 
     assert 6 == done.returncode
-    assert "node-2 cannot be removed while node-2 is down" in done.stderr
+    assert "node-2 cannot be removed, because too few nodes are running (1 of 2)" in done.stderr
     pair.heal()
     assert kept == drain(pair, 0, "kept", 50)
     assert 2 == len(ask_once(folder, "cluster status", ClusterStatus).nodes)

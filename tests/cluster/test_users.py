@@ -190,7 +190,7 @@ def test_users_and_permissions_are_there_after_a_restart(make_node: NodeMaker) -
     ("verb", "arguments", "text"),
     [
         ("add_user", {"user": "guest", "password": "pw"}, 'user "guest" already exists'),
-        ("add_user", {"user": "ada", "password": ""}, "nobody can log in with an empty password"),
+        ("add_user", {"user": "ada", "password": ""}, "the password must not be empty"),
         ("add_user", {"user": "", "password": "pw"}, "a user needs a name"),
         ("add_user", {"user": "a" * 256, "password": "pw"}, "too long"),
         ("change_password", {"user": "nobody", "password": "pw"}, 'user "nobody" does not exist'),

@@ -338,7 +338,7 @@ async def test_each_change_is_in_the_log_with_who_made_it(autojump_clock, caplog
     told = [
         one
         for one in caplog.records
-        if one.getMessage() == "a user changed something through the HTTP API"
+        if one.getMessage() == "a user made a change through the HTTP API"
     ]
     assert (400, True) == (refused.status, "protected" in refused.json["reason"])
     assert [("guest", method) for method in ("PUT", "POST", "DELETE", "DELETE")] == [

@@ -146,7 +146,7 @@ async def test_a_newcomer_waits_if_the_name_of_a_first_node_is_taken(
 
     with pytest.raises(
         Refused,
-        match="until node 1 has started for the first time",
+        match="node 1 is one of its initial members and has never",
     ):
         await lab.admissions.admit(request(3))
 
@@ -161,7 +161,7 @@ async def test_without_a_majority_nobody_joins(autojump_clock: trio.testing.Mock
     lab.group.has_majority = False
 
     with pytest.raises(
-        Refused, match="no majority of the cluster's nodes answers; start the nodes"
+        Refused, match="no majority of the cluster's nodes can be reached; start the nodes"
     ):
         await lab.admissions.admit(request(2))
 

@@ -131,7 +131,7 @@ async def test_a_restored_cluster_and_the_copied_one_leave_each_other_alone(
 
     assert [[1], [1, 2, 3]] == [status.groups[0].voters for status in seen]
     reasons = " ".join(getattr(record, "reason", "") or "" for record in caplog.records)
-    assert "One cluster was restored from a back-up" in reasons
+    assert "one of them was restored from a back-up" in reasons
 
 
 async def test_a_node_with_too_few_shards_leaves_the_back_up_as_it_is(autojump_clock) -> None:
@@ -142,7 +142,7 @@ async def test_a_node_with_too_few_shards_leaves_the_back_up_as_it_is(autojump_c
                 await channel.publish(b"1", name)
         disk = await backed_up(here.controls[1])
 
-    with pytest.raises(Exception, match="to at least 4"):
+    with pytest.raises(Exception, match="must be at least 4"):
         async with restored(disk, **{"consensus.shards": 1}):
             pass
     with trio.fail_after(60):

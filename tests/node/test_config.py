@@ -238,9 +238,9 @@ def test_a_value_is_taken_as_people_write_it(
     [
         ("[node]\nmemory_watermark = 60", "60 bytes is too little memory"),
         ("[node]\nmemory_watermark = 1.5", "expected a fraction"),
-        ("[storage]\ndisk_free_limit_bytes = 1.0", "a size in bytes must be a whole number"),
+        ("[storage]\ndisk_free_limit_bytes = 1.0", "must be a whole number of bytes"),
         ("memory_watermark = 0.4", "this setting needs a section; write node.memory_watermark = …"),
-        ('[amqp]\nlisten = ["amqp://127.0.0.1:5672"]', 'a port without "//"'),
+        ('[amqp]\nlisten = ["amqp://127.0.0.1:5672"]', "not a URL"),
     ],
 )
 def test_a_value_that_was_meant_otherwise_is_refused_in_words(
@@ -256,8 +256,11 @@ def test_a_value_that_was_meant_otherwise_is_refused_in_words(
     [
         (b"\x30\x82\x01", "is not in PEM format"),
         (b"\xef\xbb\xbf-----BEGIN CERTIFICATE-----", "begins with a byte order mark"),
-        (b"-----BEGIN ENCRYPTED PRIVATE KEY-----", "has a pass phrase"),
-        (b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED", "has a pass phrase"),
+        (b"-----BEGIN ENCRYPTED PRIVATE KEY-----", "is protected by a pass phrase"),
+        (
+            b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED",
+            "is protected by a pass phrase",
+        ),
     ],
 )
 def test_a_key_that_openssl_cannot_use_says_why(tmp_path: Path, octets: bytes, text: str) -> None:
@@ -305,7 +308,7 @@ def test_what_clients_are_told_is_an_address_to_connect_to(tmp_path: Path, addre
 def test_a_limit_of_moves_without_its_unit_is_refused(tmp_path: Path) -> None:
     [found] = problems(tmp_path, LEVERET_CONSENSUS_MOVE_BYTES_PER_S="32")
 
-    assert "this is too slow to move replicas" in found
+    assert "this rate is too low" in found
     assert load(tmp_path, LEVERET_CONSENSUS_MOVE_BYTES_PER_S="0")
 
 
@@ -323,7 +326,7 @@ def test_a_heartbeat_must_fit_twice_into_the_election_timeout(tmp_path: Path) ->
 def test_two_members_may_not_have_one_address(tmp_path: Path) -> None:
     found = problems(tmp_path, LEVERET_NODE_CLUSTER="1@127.0.0.1:1,2@127.0.0.1:1")
 
-    assert "two members have the same address" in found[0]
+    assert "two cluster members have the same address" in found[0]
 
 
 def test_every_limit_says_what_happens_at_it() -> None:

@@ -157,9 +157,9 @@ async def test_of_fixed_members_the_lowest_may_found(tmp_path: Path) -> None:
     [
         (
             {"node_id": "2"},
-            r"belongs to node 1 .* But node\.id is 2 \(flag --set\)",
+            r"with node\.id = 1, .* is now 2 \(flag --set\)",
         ),
-        ({"node_cluster_name": "hares"}, r"cluster 'leveret'.* node\.cluster_name is hares"),
+        ({"node_cluster_name": "hares"}, r"node\.cluster_name = leveret, .* is now hares"),
     ],
 )
 async def test_a_folder_of_another_node_is_not_used(

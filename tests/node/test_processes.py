@@ -119,7 +119,7 @@ def test_a_number_of_processes_that_cannot_be_is_refused(tmp_path: Path, wrong: 
 
 
 def test_fixed_members_are_one_process_each(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="is a single process"):
+    with pytest.raises(ConfigError, match="can run only one process"):
         config(tmp_path, node__cluster="1@127.0.0.1:25672")
 
 

@@ -94,7 +94,7 @@ async def test_parts_that_wait_are_bounded_and_the_oldest_group_gives_way(autoju
 
     assert [[1], [2, 2]] == [json.loads(one.body) for one in came]
     assert (
-        "the processor had no room to wait longer for the missing parts"
+        "the processor was holding too many messages, so it stopped waiting for the missing parts"
         == came[0].properties.headers["x-incomplete"]
     )
 

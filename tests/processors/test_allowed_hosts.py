@@ -55,7 +55,7 @@ def test_a_listed_name_leads_to_public_addresses_or_to_listed_ones_alone() -> No
 
     assert ["93.184.215.14"] == allowed("api.example.com", 443, found, only_name)
     assert ["93.184.215.14", "10.1.2.3"] == allowed("api.example.com", 443, found, with_network)
-    with pytest.raises(HostRefused, match=r"has the address 127\.0\.0\.1, which is not public"):
+    with pytest.raises(HostRefused, match=r"only public addresses.* resolves to 127\.0\.0\.1"):
         allowed("api.example.com", 443, ["127.0.0.1"], only_name)
     with pytest.raises(HostRefused):  # listed for another port
         allowed("api.example.com", 443, ["10.1.2.3"], listed("api.example.com", "10.1.2.3:80"))

@@ -60,7 +60,7 @@ async def test_a_virtual_host_without_room_for_a_queue_holds_up_no_other(
         [seen] = await here.seen()
         listed = await here.do("list_queues", vhost="other")
 
-    assert seen.state.endswith("'processor.a'; the virtual host has reached its limit of queues, 1")
+    assert seen.state.endswith("'processor.a'; the virtual host has reached its queue limit (1)")
     assert ["processor.b"] == [one.name for one in listed.rows]
     assert 3 == len(asked)
 

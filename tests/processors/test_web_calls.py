@@ -116,8 +116,7 @@ async def test_what_fails_for_good_goes_aside_with_the_beginning_of_the_answer(
     ) == told["x-processor-error"]
     assert (500, "no€ " * 250) == (told["x-processor-status"], told["x-processor-answer"])
     assert (
-        "the placeholder {body.id} cannot be filled in, because its value is "
-        "null. A template accepts only strings, numbers and booleans"
+        "the placeholder {body.id} needs a string, a number or a boolean, but got null"
         == failed[b'{"no id": 1}']["x-processor-error"]
     )
 
@@ -245,10 +244,7 @@ async def test_a_host_that_is_not_listed_is_refused_and_one_that_was_is_waited_f
         await trio.sleep(60)
         [seen] = await here.seen()
 
-    assert (
-        "waits: the host api.example.com has the address 127.0.0.1, which is not public"
-        in seen.state
-    )
+    assert "but the host api.example.com resolves to 127.0.0.1" in seen.state
     assert (0, []) == (seen.processed, asked.connected)
 
 

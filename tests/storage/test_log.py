@@ -26,9 +26,7 @@ async def filled(count: int) -> GroupLog:
 async def test_an_append_that_leaves_a_gap_is_refused() -> None:
     log = await filled(3)
 
-    with pytest.raises(
-        LogViolation, match="cannot append entry 5 to the log, because the last entry is 3"
-    ):
+    with pytest.raises(LogViolation, match="cannot append entry 5 to the log: expected entry 4"):
         log.append(b"", 5, 1)
     with pytest.raises(LogViolation):
         log.append(b"", 3, 1)

@@ -52,7 +52,7 @@ async def test_damage_in_the_last_flush_is_corruption_once_it_was_vouched_for(
     disk = disk.crash()
     disk.rot(name=segment_name(1), offset=find(disk, 1, b"5/1;"))
 
-    with pytest.raises(CorruptJournal, match=r"was damaged after it was saved"):
+    with pytest.raises(CorruptJournal, match=r"is damaged somewhere in its first"):
         await Journal.open(disk, SMALL)
 
 

@@ -51,7 +51,7 @@ async def test_no_snapshot_is_fine_while_the_log_has_everything(autojump_clock: 
 
 
 async def test_a_log_that_begins_later_needs_a_snapshot(autojump_clock: MockClock) -> None:
-    with pytest.raises(CorruptSnapshot, match="the entries before 2"):
+    with pytest.raises(CorruptSnapshot, match="before log entry 2"):
         Snapshots(new_disk()).newest(3, log_first_index=2)
 
 

@@ -79,7 +79,7 @@ async def test_ctl_and_the_client_library_make_the_same_super_stream(
             assert 11 == len(await nodes.api.get("/api/exchanges/%2F/all/bindings/source"))
             await channel.delete_super_stream(await channel.declare_super_stream("b", ["eu", "us"]))
             for wrong in (0, "eu", ["eu", "eu"]):
-                with pytest.raises(Misuse, match="`partitions` cannot be"):
+                with pytest.raises(Misuse, match="`partitions` must be"):
                     await channel.declare_super_stream("c", wrong)
 
         await ctl(nodes, "delete_super_stream", name="all")

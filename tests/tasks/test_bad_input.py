@@ -47,7 +47,7 @@ from leveret.tasks.worker import Worker
         ("delivery_mode", 7, "delivery_mode must be 'persistent' or 'transient', not 7"),
         ("serializer", "jsn", "there is no serializer 'jsn': choose one of json"),
         ("cuntdown", 5, "there is no option 'cuntdown': did you mean 'countdown'?"),
-        ("compression", "zap", "there is no compression 'zap': choose one of bzip2"),
+        ("compression", "zap", "there is no compression method 'zap': choose one of bzip2"),
     ],
 )
 async def test_a_wrong_option_is_told_to_who_calls(app, leveret_worker, option, wrong, told):
@@ -114,7 +114,7 @@ def test_a_wrong_rate_limit_is_told_before_a_worker_takes_anything(app):
 @pytest.mark.parametrize("make", [chain, group, lambda one: chord(one, one)])
 def test_what_is_no_signature_is_told(make):
     with pytest.raises(
-        ImproperlyConfigured, match=r"expected a signature, such as add\.s\(\).*, not 5"
+        ImproperlyConfigured, match=r"5 is not a signature\. Pass a signature such as add\.s"
     ):
         make(5)
 

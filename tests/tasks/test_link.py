@@ -164,7 +164,7 @@ def test_a_result_that_was_dropped_is_told_again_or_its_reader_hears_why(app, mo
 
             result.forget()
             monkeypatch.setattr(app, "reply_to", lambda: "celery.replies.of-this-process")
-            with pytest.raises(BackendGetMetaError, match="does not store results"):
+            with pytest.raises(BackendGetMetaError, match="did not keep the AsyncResult"):
                 result.get()
 
 

@@ -132,7 +132,7 @@ def test_content_that_is_not_accepted_is_not_read():
     )
 
     with pytest.raises(
-        ContentDisallowed, match=r"'pickle' is refused.* allows only these types: json"
+        ContentDisallowed, match=r"'pickle' is not allowed.* allows only these types: json"
     ):
         message.decode(properties, b"cos\nsystem\n(S'true'\ntR.", JSON)
 

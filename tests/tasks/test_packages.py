@@ -55,7 +55,7 @@ def test_queues_and_exchanges_work_through_a_channel(farm):
             channel.exchange_declare("press", passive=True)
         with connection.clone() as probe:
             assert probe.ensure_connection().connected
-    with pytest.raises(ImproperlyConfigured, match=r"needs a channel"):
+    with pytest.raises(ImproperlyConfigured, match=r"has no channel"):
         news.get()
 
 

@@ -245,7 +245,7 @@ def test_schedules_travel():
         begin = datetime(2030, 1, 1, tzinfo=UTC)
         assert ticks(one, begin, 3) == ticks(found, begin, 3)
 
-    with pytest.raises(ImproperlyConfigured, match="Define this schedule in beat_schedule"):
+    with pytest.raises(ImproperlyConfigured, match="Define it in beat_schedule"):
         to_wire(type("Own", (BaseSchedule,), {})())
 
 
@@ -257,7 +257,7 @@ def test_a_clock_of_the_programs_own_tells_the_zone():
         due = crontab(hour=7, minute=0, nowfun=clock).next_after(datetime(2030, 1, 1, tzinfo=UTC))
         assert hour == due.hour
 
-    with pytest.raises(ImproperlyConfigured, match="nowfun returns a time without a time zone"):
+    with pytest.raises(ImproperlyConfigured, match="`nowfun` function returns a naive datetime"):
         crontab(nowfun=lambda: datetime.fromisoformat("2030-01-01T12:00"))
 
 

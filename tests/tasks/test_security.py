@@ -168,7 +168,7 @@ def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
     body = content.encode("hare", "auth").body
     changed = b64encode(b64decode(body).replace(b"hare", b"fox!"))
 
-    with pytest.raises(InvalidTaskError, match="the signature does not match the message"):
+    with pytest.raises(InvalidTaskError, match="digital signature is invalid"):
         content.decode("application/data", changed, accept)
     with pytest.raises(InvalidTaskError, match="the message is not signed"):
         content.decode("application/data", b'"hare"', accept)
@@ -189,7 +189,7 @@ def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
         ({"security_certificate": "ann.key"}, "is not a certificate in PEM"),
         ({"security_cert_store": "*.key"}, "there is no certificate in"),
         ({"security_cert_store": "old/store"}, "has expired"),
-        ({"result_serializer": "json"}, "set result_serializer='auth'"),
+        ({"result_serializer": "json"}, "Set result_serializer='auth'"),
         ({"security_digest": "sha"}, "a name such as 'sha256', not 'sha'"),
     ],
 )

@@ -75,7 +75,7 @@ async def test_a_worker_that_waits_for_a_broker_can_be_stopped(app, autojump_clo
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop)
-        with pytest.raises(ConnectFailed, match="Nobody listens there"):
+        with pytest.raises(ConnectFailed, match="Nothing is listening there"):
             await made.run()
 
     assert 2 == late.tries

@@ -323,7 +323,7 @@ print(named("", "feed", [{"fox", "hare", "owl"}]))
     }
 
     assert 1 == len(names)
-    with pytest.raises(ImproperlyConfigured, match="can compare only plain values"):
+    with pytest.raises(ImproperlyConfigured, match="arguments that have plain values"):
         named("", "feed", object())
 
 
@@ -382,7 +382,7 @@ def test_threads_call_unique_tasks_too(app):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"unique": "fox"}, r"unique='fox'.* arguments are: hare, amount"),
+        ({"unique": "fox"}, r"unique='fox'.* arguments .hare, amount"),
         ({"unique_for": "a while"}, "unique_for must be a number of seconds"),
         ({"unique_for": 1e9}, "at most 604800"),
     ],

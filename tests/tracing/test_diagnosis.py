@@ -65,7 +65,7 @@ async def test_no_consumer_and_a_pause(autojump_clock) -> None:
         await here.api.call("POST", "/api/queues/%2F/q/actions", {"action": "pause"})
         paused = await causes(here.api)
 
-    assert alone == {"no_consumer": "3 messages wait, and the queue has no consumer."}
+    assert alone == {"no_consumer": "3 messages are waiting, and the queue has no consumer."}
     assert list(paused) == ["paused"]
 
 
@@ -75,7 +75,7 @@ async def test_no_consumer_and_a_pause(autojump_clock) -> None:
         (1, 0.002, "small_prefetch", "with a prefetch of 1 they then have to wait"),
         (1, 0.1, "slow_consumers", "the consumers are busy: 1 of them finish"),
         (50, 0.02, "slow_consumers", "the consumers are busy: 1 of them finish"),
-        (5, 3_600, "slow_consumers", "hold 5, as many as their prefetch allows"),
+        (5, 3_600, "slow_consumers", "hold 5 messages, which is their prefetch limit"),
     ],
 )
 async def test_consumers(autojump_clock, prefetch, work_s, cause, words) -> None:
@@ -159,5 +159,5 @@ async def test_an_unbalanced_leader_and_none_at_all(autojump_clock) -> None:
         alone = await causes(here.api)
 
     assert list(unbalanced) == ["unbalanced_leader"]
-    assert "node-2 leads this queue" in unbalanced["unbalanced_leader"]
+    assert "this queue's leader, node-2" in unbalanced["unbalanced_leader"]
     assert list(alone) == ["no_leader", "publishers_held_back"]

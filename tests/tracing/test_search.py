@@ -122,7 +122,7 @@ async def test_matches_are_requeued_moved_and_deleted(autojump_clock) -> None:
     [
         ({"text": " ", "delete": True}, "needs at least one criterion"),
         ({"older_than": "soon"}, "older_than: expected a duration"),
-        ({"header": "=1"}, "NAME or NAME=VALUE"),
+        ({"header": "=1"}, "NAME=VALUE, or only NAME"),
         ({"text": "x" * 1_001}, "at most 1,000 characters"),
         ({"text": "x", "count": 101}, "'count' must be 0 to 100"),
         ({"text": "x", "delete": True, "destination": "q"}, "not both"),

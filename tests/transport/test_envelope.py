@@ -124,7 +124,7 @@ def test_a_stream_of_parts_above_the_limit_of_a_frame_is_refused() -> None:
 def test_streams_that_never_end_are_refused_together(size: int) -> None:
     cutter = decoder(LIMIT)
 
-    with pytest.raises(EnvelopeError, match=r"sending \d+ messages.* limit of 16384 bytes"):
+    with pytest.raises(EnvelopeError, match=r"incomplete messages \(\d+\).* limit of 16384 bytes"):
         for stream in range(100):
             out = bytearray()
             append_part(out, stream, memoryview(bytes(size)), is_last=False)

@@ -163,15 +163,15 @@ async def test_the_dialler_refuses_another_node_than_it_dialled() -> None:
     assert (
         False,
         (
-            "expected node 1 at this address, but node 2 answered. Check the settings "
-            "node.cluster and peers.listen on both nodes"
+            "the wrong node answered: expected node 1, but reached node 2. Check the addresses in "
+            "the settings `node.cluster` and `peers.listen`"
         ),
     ) == dialled
     assert (
         True,
         (
-            "expected node 1 at this address, but node 2 answered. Check the settings "
-            "node.cluster and peers.listen on both nodes"
+            "the wrong node answered: expected node 1, but reached node 2. Check the addresses in "
+            "the settings `node.cluster` and `peers.listen`"
         ),
     ) == accepted
 
@@ -194,8 +194,8 @@ async def test_the_certificate_must_be_that_of_the_hello(stranger: tuple[str, No
     )
 
     reason = (
-        "node 2 presented the certificate of another node or cluster. It needs a certificate "
-        "that was issued for node 2 of the cluster 'hares'"
+        "node 2 presented the wrong certificate. Each node needs its own certificate, "
+        "issued for this cluster"
     )
     assert ((True, reason), (False, reason)) == (dialled, accepted)
 

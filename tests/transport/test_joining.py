@@ -114,7 +114,7 @@ async def test_nodes_that_joined_link_with_each_other(
     [
         (
             {"token": b"another token, of 32 bytes too.."},
-            "the new node has the token of another cluster, or somebody is",
+            "the new node could not prove that it has the cluster's token",
         ),
         (
             {"cluster": "rabbits"},
@@ -170,7 +170,7 @@ async def test_a_node_that_does_not_admit_says_so(
     async with trio.open_nursery() as nursery:
         at = await start(nursery, Node(identity(1)))
         with pytest.raises(
-            Refused, match="the node that you are joining through is still starting; try again"
+            Refused, match="the node that you contacted is still starting; try again"
         ):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
@@ -257,7 +257,7 @@ async def test_somebody_else_at_the_newcomers_address_is_no_newcomer(
             net.listeners[HERE.host, HERE.port] = net.listeners[at.host, at.port]
 
         nursery.start_soon(take_port)
-        with pytest.raises(Refused, match=r"127\.0\.0\.1:30002, but another program answers there"):
+        with pytest.raises(Refused, match=r"another program is listening .* 127\.0\.0\.1:30002"):
             await newcomer(at, tmp_path)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests
@@ -318,7 +318,7 @@ async def test_without_tls_a_node_that_listens_off_loopback_does_not_join(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=rf"does not use TLS, .* instead of {host}:30002"
+            Refused, match=rf"does not use TLS, .* replace {host} with 127"
         ) as caught:
             await newcomer(at, tmp_path, listen_on=Address(host, 30002))
         nursery.cancel_scope.cancel()
@@ -351,7 +351,7 @@ async def test_without_tls_a_member_admits_nobody_from_off_loopback(
         answer = await read_opening(wire, ("#join",), max_bytes=4096)
         proofs = Proofs(token=TOKEN, binding=binding(None), request=asked, answer=answer.body)
         await say(wire, "#proof", proofs.newcomer())
-        with pytest.raises(Refused, match=r"10\.0\.0\.2:30002, because .* does not use TLS"):
+        with pytest.raises(Refused, match=r"does not use TLS.* instead of 10\.0\.0\.2:30002"):
             await read_opening(wire, ("#admitted",), max_bytes=4096)
         nursery.cancel_scope.cancel()
     assert [] == cluster.requests
@@ -403,7 +403,7 @@ async def test_without_the_authoritys_key_a_member_says_who_can_admit(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=r"its file ca\.key is missing\. Copy .* ca\.pem, or join through a"
+            Refused, match=r"signing key \(ca\.key\)\. Join through a node that has"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()
@@ -474,7 +474,7 @@ async def test_a_man_in_the_middle_learns_no_secret_and_changes_nothing(tmp_path
         man = ManInTheMiddle(tmp_path / "man", await cluster.start(nursery))
         at = await nursery.start(man.run)
         with pytest.raises(
-            Refused, match="the new node has the token of another cluster, or somebody is"
+            Refused, match="the new node could not prove that it has the cluster's token"
         ):
             await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
         nursery.cancel_scope.cancel()
@@ -542,7 +542,7 @@ def test_an_address_that_leads_each_machine_to_itself_is_refused(tmp_path: Path)
         async with trio.open_nursery() as nursery:
             at = await cluster.start(nursery)
             cluster.node.peers.add_peer(THREE, Address("10.0.0.3", 25672))
-            with pytest.raises(Refused, match=r"reach the new node's address 127\.0\.0\.1"):
+            with pytest.raises(Refused, match=r"has a loopback address \(127\.0\.0\.1"):
                 await newcomer(at, tmp_path / "2", listen_on=ANYWHERE)
             nursery.cancel_scope.cancel()
 

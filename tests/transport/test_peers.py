@@ -303,8 +303,8 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
         nursery.cancel_scope.cancel()
 
     why = (
-        f"node {old.node} was started with an old data folder. Start the node with its newest "
-        "data folder. If that folder is lost, use an empty one"
+        f"the data folder of node {old.node} is out of date; perhaps it was copied from a back-up. "
+        "Replace it with that node's latest data folder, or with an empty one"
     )
     assert {
         f"this node refused the connection: {why}",
@@ -326,9 +326,7 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         older = Node(identity(2, incarnation=7), members=members)
         await start(nursery, older)
         with trio.fail_after(30):
-            while not any(
-                "was started with an old data folder" in reason(r) for r in caplog.records
-            ):
+            while not any("is out of date" in reason(r) for r in caplog.records):
                 await trio.lowlevel.checkpoint()
         assert [("up", TWO), ("down", TWO)] == first.events
 
@@ -350,7 +348,7 @@ async def test_a_name_can_be_had_only_once(caplog: pytest.LogCaptureFixture) -> 
                 await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
 
-    assert any("nodes 3 and 2 are both called 'node-2'" in reason(r) for r in caplog.records)
+    assert any("(ids 3 and 2) are both called 'node-2'" in reason(r) for r in caplog.records)
 
 
 async def test_a_node_is_linked_when_it_becomes_a_member_and_not_after() -> None:
@@ -377,7 +375,7 @@ async def test_a_node_is_linked_when_it_becomes_a_member_and_not_after() -> None
 async def test_a_node_off_loopback_without_tls_does_not_listen() -> None:
     peers = Node(identity(1), listen=Address("0.0.0.0", 0)).peers
 
-    with pytest.raises(TransportError, match=r"without TLS\. .*give this node.*choose a loop"):
+    with pytest.raises(TransportError, match=r"needs TLS.*Give this node.*or listen on 127"):
         await peers.run()
 
 
@@ -461,8 +459,8 @@ async def test_a_certificate_of_another_node_is_refused(
     )
 
     why = (
-        "node 2 presented the certificate of another node or cluster. It needs a certificate "
-        "that was issued for node 2 of the cluster 'hares'"
+        "node 2 presented the wrong certificate. Each node needs its own certificate, "
+        "issued for this cluster"
     )
     assert {
         f"this node refused the connection: {why}",
@@ -533,8 +531,8 @@ async def test_a_program_that_is_too_old_is_refused_in_words_on_both_sides(
 
     told = {reason(record) for record in caplog.records if "format 2" in reason(record)}
     text = (
-        "leveret test is too old for this cluster. The cluster stores its data in format 2, but "
-        "that version supports only format 1. Upgrade the node that runs it"
+        "leveret test is too old for this cluster: it supports only data format 1, but the "
+        "cluster uses format 2. Upgrade the outdated node"
     )
     assert {
         f"this node refused the connection: {text}",

@@ -122,9 +122,8 @@ class Catalog:
             await answered.wait()
         if not replies:
             raise CatalogTimeout(
-                f"the cluster's catalog did not answer within {within_s} s. It works only while a "
-                "majority of the nodes is running. Check the nodes with `leveret ctl cluster "
-                "status`"
+                f"the cluster did not answer within {within_s} s. Check with `leveret ctl cluster "
+                "status` that a majority of its nodes is running"
             )
         if isinstance(replies[0], Refusal):
             raise ChangeRefused(replies[0])

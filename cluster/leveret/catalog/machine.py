@@ -113,7 +113,7 @@ class CatalogMachine:
             ValueError: it is damaged.
         """
         if not state or not state[0]:
-            raise ValueError("the data is not a snapshot of the cluster's catalog")
+            raise ValueError("the data is not a valid snapshot of the cluster's definitions")
         if state[0] > SNAPSHOT_VERSION:
             raise NewerFormat(
                 "the saved snapshot of the cluster's definitions is too new for this version of "

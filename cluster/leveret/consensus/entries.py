@@ -220,9 +220,7 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
     for _ in range(batch.commands):
         start = offset + COMMAND_HEAD_SIZE
         if start > len(body):
-            raise BadEntry(
-                "the log entry is damaged: its last command has an incomplete length field"
-            )
+            raise BadEntry("the Raft log entry is damaged: it ends in the middle of a length field")
         offset = start + _LENGTH.unpack_from(body, offset)[0]
         if offset > len(body):
             raise BadEntry(

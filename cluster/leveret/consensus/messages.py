@@ -377,9 +377,7 @@ def _append(fields: tuple[object, ...]) -> Append:
             "entry"
         )
     if entries and (entries[0][0] < previous_term or entries[-1][0] > term):
-        raise BadMessage(
-            "a Raft message is invalid: it contains a log entry whose term is too low or too high"
-        )
+        raise BadMessage("a Raft message is invalid: one of its log entries has an impossible term")
     return Append(term, sequence, previous_index, previous_term, commit_index, safe_index, entries)
 
 

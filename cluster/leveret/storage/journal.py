@@ -78,9 +78,11 @@ class JournalConfig:
 
     def __post_init__(self) -> None:
         if not 1 << 12 <= self.segment_bytes <= SEGMENT_BYTES_MAX:
-            raise ValueError(f"segment_bytes must be 4 KiB to 1 GiB, not {self.segment_bytes}")
+            raise ValueError(
+                f"segment_bytes must be between 4 KiB and 1 GiB, not {self.segment_bytes}"
+            )
         if not 0 <= self.reserve_bytes <= SEGMENT_BYTES_MAX:
-            raise ValueError(f"reserve_bytes must be 0 to 1 GiB, not {self.reserve_bytes}")
+            raise ValueError(f"reserve_bytes must be between 0 and 1 GiB, not {self.reserve_bytes}")
 
 
 class Journal:
@@ -354,8 +356,8 @@ class Journal:
             if not self._is_stuck:
                 self._is_stuck = True
                 log.warning(
-                    "the disk is completely full, including the reserve "
-                    "(storage.reserve_bytes), so this node cannot store anything; free some "
+                    "the disk is full, and the node has used up its emergency reserve "
+                    "(storage.reserve_bytes). The node cannot store anything until you free some "
                     "disk space"
                 )
             self._note_blocked()

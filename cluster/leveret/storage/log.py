@@ -145,8 +145,7 @@ class GroupLog:
         """
         if index != self.last_index + 1:
             raise self._violation(
-                f"cannot append entry {index} to the log, because the last entry is "
-                f"{self.last_index}"
+                f"cannot append entry {index} to the log: expected entry {self.last_index + 1}"
             )
         self._sink.buffer((self._add(command, index, term),))
 
@@ -177,8 +176,9 @@ class GroupLog:
             return
         if term < self.term or (term == self.term and self.voted_for is not None):
             raise self._violation(
-                f"refused to save term {term} with vote {voted_for}. This would contradict the "
-                f"saved term {self.term} with vote {self.voted_for}"
+                f"this node tried to cast an invalid Raft vote (term {term}, candidate "
+                f"{voted_for}); please report this. Its last vote was in term {self.term}, for "
+                f"candidate {self.voted_for}"
             )
         self.term, self.voted_for = term, voted_for
         vote = 0 if voted_for is None else voted_for + 1
@@ -212,8 +212,8 @@ class GroupLog:
             return
         if index > self.last_index + 1:
             raise self._violation(
-                f"cannot trim the log to start at entry {index}, because that is past the end of "
-                f"the log. The last entry is {self.last_index}"
+                f"cannot delete the log entries before entry {index}, because the log ends at "
+                f"entry {self.last_index}"
             )
         self.first_index = index
         self.commit_index = max(self.commit_index, index - 1)
@@ -248,7 +248,8 @@ class GroupLog:
         for command, index, term in entries:
             if index != self.last_index + 1:
                 raise self._violation(
-                    f"the new log has a gap: entry {index} follows entry {self.last_index}"
+                    "cannot replace the Raft log, because the new entries have a gap: entry "
+                    f"{index} comes right after entry {self.last_index}"
                 )
             records.append(self._add(command, index, term))
         self._buffer(*records)
@@ -450,8 +451,8 @@ class GroupLog:
             )
         if term > _TERM_MAX or len(command) > PAYLOAD_BYTES_MAX:
             raise self._violation(
-                f"cannot append entry {index} to the journal. Either the entry is too large, or "
-                "its Raft term number is too high"
+                f"log entry {index} is too large for the journal's format (size: {len(command)} "
+                f"bytes, term: {term})"
             )
         record = new_record((Kind.ENTRY, self.number, index, term, command))
         if self.fetched:

@@ -62,7 +62,8 @@ class RecoveredGroup:
             self._refuse(
                 found,
                 segment,
-                f"a vote in term {term} follows a vote in the later term {saved.term}",
+                f"a vote in term {term} was saved after a vote in term {saved.term}, but terms "
+                "never decrease",
             )
         saved.apply(kind, index, term)
 
@@ -150,7 +151,7 @@ def _find_newest(disk: Disk, numbers: list[int]) -> tuple[int, SegmentReader] | 
             raise CorruptJournal(
                 reader.name,
                 0,
-                "this journal file should contain records, but it is empty or damaged",
+                "the journal file is empty or damaged",
             )
         disk.remove(reader.name)
     return None
@@ -175,7 +176,7 @@ def _older_segments(newest: SegmentReader) -> dict[int, int]:
 def _check_present(expected: dict[int, int], numbers: list[int]) -> None:
     missing = sorted(set(expected) - set(numbers))
     if missing:
-        raise CorruptJournal(segment_name(missing[0]), 0, "this journal file is missing")
+        raise CorruptJournal(segment_name(missing[0]), 0, "the journal file is missing")
 
 
 def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: int | None) -> None:
@@ -194,7 +195,7 @@ def _replay(recovered: Recovered, number: int, reader: SegmentReader, *, size: i
         raise CorruptJournal(
             reader.name,
             reader.end,
-            f"the file was damaged after it was saved (the saved part has {size} bytes)",
+            f"the journal file is damaged somewhere in its first {size} bytes",
         )
 
 

@@ -216,7 +216,6 @@ class SegmentReader:
                     raise CorruptJournal(
                         self.name,
                         self.end,
-                        f"the file was damaged after it was saved (the saved part has {durable} "
-                        "bytes)",
+                        f"the journal file is damaged somewhere in its first {durable} bytes",
                     )
             at = self.data.find(MARK_MAGIC, at + 1)

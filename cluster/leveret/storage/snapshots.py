@@ -99,10 +99,10 @@ class Snapshots:
             else:
                 return Snapshot(group, index, *found, damaged=tuple(damaged))
         if damaged or log_first_index > 1:
-            what = f"is damaged ({', '.join(damaged)})" if damaged else "is missing"
+            why = f"damaged: {', '.join(damaged)}" if damaged else "the file is missing"
             raise CorruptSnapshot(
-                f"cannot restore the entries before {log_first_index} in Raft group {group}, "
-                f"because the snapshot {what}"
+                f"Raft group {group} has no usable snapshot ({why}), so this node cannot restore "
+                f"the group's data before log entry {log_first_index}"
             )
         return None
 

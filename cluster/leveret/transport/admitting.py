@@ -97,8 +97,9 @@ class Admitter:
         proof = await read_opening(wire, (PROOF,), max_bytes=self._party.hello_max_bytes)
         if not proves(proof.payload, proofs.newcomer()):
             raise Refused(
-                "the new node has the token of another cluster, or somebody is intercepting the "
-                "connection. Copy the token from a node of this cluster, then try again"
+                "the new node could not prove that it has the cluster's token. Copy the token "
+                "from a member of the cluster, then try again. If this does not help, somebody "
+                "may be intercepting the connection"
             )
         until_proof.deadline = trio.current_time() + 2 * self._config.join_timeout_s
         about = {"peer_name": request.name, "address": str(request.address)}
@@ -130,9 +131,7 @@ class Admitter:
             Refused: it cannot be a member, or not now.
         """
         if self._handler is None:
-            raise Refused(
-                "the node that you are joining through is still starting; try again in a moment"
-            )
+            raise Refused("the node that you contacted is still starting; try again in a moment")
         if self._joining >= self._config.joins_max:
             raise Refused(
                 f"the node that you contacted is busy admitting {self._joining} other nodes; try "
@@ -166,9 +165,9 @@ class Admitter:
         assert self._tls is not None
         if not self._tls.authority_key.exists():
             raise Refused(
-                f"node {self._party.identity.node} cannot sign certificates for new nodes, "
-                f"because its file {self._tls.authority_key.name} is missing. Copy that file into "
-                "the folder that holds its ca.pem, or join through a node that has the file"
+                f"node {self._party.identity.node} cannot admit new nodes, because it does not "
+                f"have the cluster's signing key ({self._tls.authority_key.name}). Join through a "
+                "node that has the key"
             )
         try:
             load_public_key(request.public_key)
@@ -201,18 +200,13 @@ class Admitter:
                     await say(probe, REACH, proofs.reach())
                     answer = await self._read_reached(probe)
         except trio.TooSlowError as error:
-            raise Refused(
-                f"nothing answers at {at}, which is the address that the new node gave; {ADVICE}"
-            ) from error
+            raise Refused(f"nothing answers at the new node's address {at}; {ADVICE}") from error
         except WIRE_ERRORS as error:
             raise Refused(
                 f"the cluster cannot reach the new node at {at} ({describe(error)}); {ADVICE}"
             ) from error
         if not proves(answer, proofs.reached()):
-            raise Refused(
-                f"the cluster tried to reach the new node at {at}, but another program answers "
-                f"there; {ADVICE}"
-            )
+            raise Refused(f"another program is listening at the new node's address {at}; {ADVICE}")
 
     async def _read_reached(self, probe: Wire) -> object:
         """Return the proof of who is there, whatever it may be; None if it is not even a frame."""
@@ -227,12 +221,14 @@ class Admitter:
         is_local = is_loopback(probe.remote.host)
         if not is_local and not wire.is_tls:
             raise Refused(
-                f"the new node cannot use the address {at}, because this cluster does not use "
-                "TLS. Without TLS, all nodes must run on one machine and listen on a loopback "
-                "address"
+                "this cluster does not use TLS, so all its nodes must run on one machine. Give "
+                f"the new node a loopback address instead of {at}"
             )
         if is_local and not self._is_all_local(wire.remote.host):
-            raise Refused(f"other machines cannot reach the new node's address {at}; {ADVICE}")
+            raise Refused(
+                f"the new node has a loopback address ({at}), which other machines cannot reach; "
+                f"{ADVICE}"
+            )
 
     def _is_all_local(self, newcomer: str) -> bool:
         """Tell whether the newcomer and all members are on this machine, as their hosts say."""

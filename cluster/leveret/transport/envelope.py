@@ -122,7 +122,7 @@ def decode_body(body: bytes | bytearray | memoryview) -> Message:
             f"a frame is not valid MessagePack: {error or type(error).__name__}"
         ) from error
     if type(message) is not tuple or len(message) != 2 or type(message[0]) is not str:
-        raise EnvelopeError("a frame is malformed: expected a channel and a payload")
+        raise EnvelopeError("a frame from another node is malformed")
     return cast("Message", message)
 
 
@@ -225,7 +225,6 @@ class Decoder:
         elif self._streams_bytes + _STREAM_BYTES * len(self._streams) > self._unfinished_max_bytes:
             unfinished = len(self._streams)
             raise EnvelopeError(
-                f"another node has started sending {unfinished} messages without finishing them. "
-                "Together, these unfinished messages exceed the limit of "
-                f"{self._unfinished_max_bytes} bytes"
+                f"another node has sent too many incomplete messages ({unfinished}); together, "
+                f"they exceed the limit of {self._unfinished_max_bytes} bytes"
             )

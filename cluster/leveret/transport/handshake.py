@@ -113,8 +113,9 @@ class Party:
         theirs, their_body = self._hello(wire, first), first.body
         if theirs.identity.node != expected:
             raise Refused(
-                f"expected node {expected} at this address, but node {theirs.identity.node} "
-                "answered. Check the settings node.cluster and peers.listen on both nodes"
+                f"the wrong node answered: expected node {expected}, but reached node "
+                f"{theirs.identity.node}. Check the addresses in the settings `node.cluster` and "
+                "`peers.listen`"
             )
         check(theirs)
         await say(wire, PROOF, self._proof("dialler", my_body, their_body))
@@ -146,9 +147,8 @@ class Party:
             )
         if they.restored != me.restored:
             raise Refused(
-                f"nodes {they.node} and {me.node} belong to different clusters, although both "
-                f"clusters are named {me.cluster!r}. One cluster was restored from a back-up, "
-                "which made it a new cluster"
+                f"nodes {they.node} and {me.node} are no longer in the same cluster, because one "
+                "of them was restored from a back-up"
             )
         if wire.is_tls and wire.certified is None:
             raise Refused(
@@ -157,16 +157,15 @@ class Party:
             )
         if wire.is_tls and wire.certified != (they.cluster, they.node):
             raise Refused(
-                f"node {they.node} presented the certificate of another node or cluster. It needs "
-                f"a certificate that was issued for node {they.node} of the cluster "
-                f"{they.cluster!r}"
+                f"node {they.node} presented the wrong certificate. Each node needs its own "
+                "certificate, issued for this cluster"
             )
         if they.node == me.node:
             raise Refused(f"two nodes have the id {me.node}; give each node its own node.id")
         if they.name == me.name:
             raise Refused(
-                f"nodes {they.node} and {me.node} are both called {me.name!r}; give each node "
-                "its own node.name"
+                f"two nodes (ids {they.node} and {me.node}) are both called {me.name!r}; give "
+                "each node its own node.name"
             )
         return hello
 

@@ -210,7 +210,10 @@ class Admitted:
             },
         )
         if admission.node not in admission.members:
-            raise Refused("the cluster's answer does not list the new node as a member")
+            raise Refused(
+                "the cluster admitted this node, but the node is missing from the cluster's "
+                "member list"
+            )
         certified = None
         if needs_certificate:
             certified = Certified(

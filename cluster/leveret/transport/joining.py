@@ -234,8 +234,8 @@ class _Newcomer:
         if not wire.is_tls and not is_loopback(self._bound.host):
             # Said before it is a member: as one it could not listen there (`listener.listen`).
             raise Refused(
-                f"the cluster at {self._at} does not use TLS, so its nodes must listen on a "
-                f"loopback address. To join it, listen on 127.0.0.1 instead of {self._bound}"
+                f"the cluster at {self._at} does not use TLS, so only nodes on the same "
+                f"machine can join it. In --peer-listen, replace {self._bound.host} with 127.0.0.1"
             )
         proofs = Proofs(
             token=self._token,

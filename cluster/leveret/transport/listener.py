@@ -55,9 +55,8 @@ async def listen(
     family, kind, protocol, _, target = found[0]
     if not has_tls and not is_loopback(str(target[0])):
         raise TransportError(
-            f"cannot listen for other nodes on {address} without TLS. To use TLS, give this node "
-            "the cluster's certificate (ca.pem, node.pem and node.key). Otherwise, choose a "
-            "loopback address such as 127.0.0.1"
+            f"the address {address} needs TLS, because other machines can reach it. Give this "
+            "node its certificate files (ca.pem, node.pem and node.key), or listen on 127.0.0.1"
         )
     socket = sockets.socket(family, kind, protocol)
     try:

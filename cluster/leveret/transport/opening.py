@@ -87,8 +87,8 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         )
     if header == AMQP:
         raise Refused(
-            "wrong port: this node expected another node, but the other side speaks AMQP. Clients "
-            "and nodes use separate ports. The defaults are 5672 for clients and 25672 for nodes"
+            "wrong port: the other side speaks AMQP, but this connection is only for cluster "
+            "nodes. By default, clients use port 5672, and nodes use port 25672"
         )
     if not wire.is_tls and header[:2] == TLS_ALERT:
         raise SpeaksTls("the other node accepts only TLS connections")
@@ -154,9 +154,8 @@ def check_format(software: str, newest: int, agreed: int) -> None:
     """
     if newest < agreed:
         raise Refused(
-            f"{software} is too old for this cluster. The cluster stores its data in format "
-            f"{agreed}, but that version supports only format {newest}. Upgrade the node that "
-            "runs it"
+            f"{software} is too old for this cluster: it supports only data format {newest}, but "
+            f"the cluster uses format {agreed}. Upgrade the outdated node"
         )
 
 

@@ -99,8 +99,8 @@ class Peers:
         """
         if identity.cluster != credentials.cluster:
             raise TransportError(
-                "the token and certificates in the data folder are for the wrong cluster. They "
-                f"are for {credentials.cluster!r}, but this node belongs to {identity.cluster!r}"
+                f"the credentials in the data folder are for the cluster {credentials.cluster!r}, "
+                f"but this node belongs to the cluster {identity.cluster!r}"
             )
         self.up: frozenset[NodeId] = frozenset()
         """The nodes reported up and not yet down."""
@@ -241,7 +241,7 @@ class Peers:
             self._incarnations[node] = incarnation
             link = self._links.get(node)
             if link is not None and link.hello.identity.incarnation < incarnation:
-                link.fail("the other node has started again with a newer data folder")
+                link.fail("the other node has restarted with a new data folder")
         if self._nursery is not None and node < self._me.node and node not in self._dials:
             self._dials[node] = trio.CancelScope()
             self._nursery.start_soon(self._dial_forever, node)
@@ -424,8 +424,8 @@ class Peers:
         they, old = hello.identity, self._links.get(hello.identity.node)
         if they.node < self._me.node:
             raise Refused(
-                f"node {they.node} must not open a connection to node {self._me.node}. It must "
-                f"wait until node {self._me.node} connects to it"
+                f"refused a connection from node {they.node}, because it was opened from the "
+                "wrong side"
             )
         if old is None or old.failure is not None:
             return
@@ -438,7 +438,7 @@ class Peers:
                 "own node.id and data folder"
             )
         if they.boot == known.boot and hello.dial <= old.hello.dial:
-            raise Refused("there is already a newer connection between the two nodes")
+            raise Refused("dropped a duplicate connection between two nodes")
 
     # Both sides
 
@@ -507,20 +507,20 @@ class Peers:
             raise Refused(_removal(they.node))
         if they.node not in self._members and not self._takes_unknown():
             raise Refused(
-                f"node {they.node} is not in the member list of node {self._me.node}. If node "
-                f"{they.node} is new, start it with --join"
+                f"node {they.node} is not a member of this cluster. If it is a new node, start it "
+                "with --join"
             )
         if they.incarnation < self._incarnations.get(they.node, 0):
             raise Refused(
-                f"node {they.node} was started with an old data folder. Start the node with its "
-                "newest data folder. If that folder is lost, use an empty one"
+                f"the data folder of node {they.node} is out of date; perhaps it was copied from "
+                "a back-up. Replace it with that node's latest data folder, or with an empty one"
             )
         check_format(they.software, they.newest_format, self._agreed_format())
         for node, link in self._links.items():
             if node != they.node and link.hello.identity.name == they.name:
                 raise Refused(
-                    f"nodes {they.node} and {node} are both called {they.name!r}; give each "
-                    "node its own node.name"
+                    f"two nodes (ids {they.node} and {node}) are both called {they.name!r}; give "
+                    "each node its own node.name"
                 )
 
     def _register(self, link: Link) -> None:

@@ -269,7 +269,7 @@ class CertificateAuthority:
             return cls.parse(cluster, _read(certificate), _read_private(key))
         except ValueError as error:
             raise TransportError(
-                f"the files {certificate} and {key} cannot be used to sign certificates: {error}"
+                f"the certificate authority's files {certificate} and {key} cannot be used: {error}"
             ) from error
 
     @classmethod

@@ -482,9 +482,8 @@ def _encoded_decimal(value: Decimal) -> bytes:
     unscaled = int("".join(map(str, digits)) or "0") * 10 ** max(0, min(exponent, 11))
     if sign or unscaled > 0xFFFFFFFF or scale > 255:
         raise ValueError(
-            f"AMQP cannot encode the decimal {value}. A decimal must not be negative, and can "
-            "have at most 255 decimal places. With the decimal point removed, it must not exceed "
-            "4294967295"
+            f"the decimal {value} is out of range for AMQP: it is negative, too large or too "
+            "precise"
         )
     return _DECIMAL.pack(scale, unscaled)
 

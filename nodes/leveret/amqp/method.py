@@ -99,7 +99,7 @@ class Method:
         if len(values) != len(self.FIELDS):
             wrong = values.keys() ^ set(self.FIELDS)
             raise TypeError(
-                f"these arguments of the method {self.NAME} are missing or unknown: "
+                f"the method {self.NAME} was given the wrong arguments; check these: "
                 f"{', '.join(sorted(wrong))}"
             )
         for name in self._TABLES:

@@ -283,9 +283,9 @@ def _compile(pattern: str) -> Pattern:
         # RabbitMQ: the empty expression matches the empty name only, not everything.
         return Pattern(pattern or "^$")
     except ValueError as error:
-        text, place = error.args
+        reason, position = error.args
         raise ValueError(
-            f"not a regular expression: {pattern!r}: {text} at character {place}"
+            f"not a regular expression: {pattern!r}: {reason} at character {position}"
         ) from None
 
 

@@ -103,8 +103,8 @@ def in_words(folder: Path) -> Iterator[None]:
         ) from None
     except (OSError, trio.TooSlowError) as error:
         raise NodeUnreachable(
-            f"the node with the data folder {folder} did not answer: "
-            f"{str(error) or 'no answer in time'}; look at the node's log"
+            f"the node with the data folder {folder} did not answer "
+            f"({str(error) or 'timed out'}); look at the node's log"
         ) from None
 
 

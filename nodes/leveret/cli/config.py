@@ -86,7 +86,7 @@ A duration is a number of seconds, or a text such as `"10s"`, `"500ms"` or `"5mi
 Text files must be in UTF-8 or UTF-16.
 Certificates and keys must be in PEM format. Keys must not have a pass phrase.
 In the TOML file, paths are relative to the TOML file's own folder.
-In a variable or an option, paths are relative to the current folder.
+In environment variables and on the command line, paths are relative to the current folder.
 
 `leveret config show` prints each value and where it comes from.
 """

@@ -42,11 +42,12 @@ def failure_of(error: BaseException, config: NodeConfig) -> Failure:
         if found is not None:
             return found
     log.critical(
-        "an error in Leveret ended the node; please report the stack trace", exc_info=error
+        "the node crashed because of an error in Leveret; please report the stack trace",
+        exc_info=error,
     )
     return InternalFailure(
-        "an error in Leveret ended the node. Confirmed messages are safe on disk. Start the "
-        "node again, and please report the stack trace in the log above"
+        "the node crashed because of an error in Leveret. Confirmed messages are safe on disk. "
+        "Start the node again, and please report the stack trace in the log above"
     )
 
 

@@ -30,7 +30,7 @@ def find_node(data_dir: Path | None, name: str | None, *, is_any_member: bool = 
         NodeUnreachable: it is not clear which node is meant, or none runs.
     """
     if data_dir is not None and name is not None:
-        raise BadConfiguration("use either --data-dir or --node")
+        raise BadConfiguration("--data-dir and --node cannot be used together")
     if name is None and data_dir is None and os.environ.get(DATA_DIR):
         data_dir = Path(os.environ[DATA_DIR])
     if data_dir is not None:

@@ -91,8 +91,8 @@ def end_with_parent(parent: int) -> None:
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0) != 0:
         error = ctypes.get_errno()
         log.warning(
-            "this process might keep running if its parent is killed, because the kernel refused "
-            "to set up a parent-death signal",
+            "could not ask the kernel to stop this process when its parent dies, so this process "
+            "might outlive its parent",
             extra={"reason": os.strerror(error)},
         )
     # The parent may have ended before the call; then nobody sends the signal any more.

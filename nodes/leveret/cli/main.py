@@ -34,7 +34,7 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "shell": ("leveret.cli.tasks.shell:shell", "Open a Python shell with an app's tasks."),
         "check-workflows": (
             "leveret.cli.tasks.workflows:check_workflows",
-            "Check that new code can continue all open runs.",
+            "Check that new code can continue all open workflow runs.",
         ),
         "migrate": ("leveret.cli.tasks.upgrade:migrate", "Copy or move tasks to another broker."),
         "upgrade": ("leveret.cli.tasks.upgrade:upgrade", "Rename settings of Celery 3."),
@@ -76,8 +76,8 @@ class Commands(click.Group):
                         raise
                     # An installation for clients has a few of the dependencies alone.
                     raise BadConfiguration(
-                        f"`leveret {cmd_name}` needs {error.name}, which is not installed; `pip "
-                        "install leveret` installs everything that is missing"
+                        f"`leveret {cmd_name}` needs the package {error.name}, which is missing. "
+                        "To repair your installation, run `pip install leveret`"
                     ) from error
                 assert isinstance(found, click.Command)
                 return found

@@ -204,15 +204,14 @@ class Processes:
                 return False
             if member.number > 1:
                 log.warning(
-                    "one of this node's processes was removed from the cluster. The node now "
-                    "deletes the data folder of that process",
+                    "a node process was removed from the cluster, so its data is being deleted",
                     extra={"number": member.number},
                 )
                 await trio.to_thread.run_sync(partial(shutil.rmtree, member.folder))
             else:  # its folder has those of the others in it
                 log.error(
-                    "process 1 of this node was removed from the cluster. Do not empty its data "
-                    "folder: the folder also contains the data of the node's other processes"
+                    "the node's first process was removed from the cluster. Keep the data folder, "
+                    "because the node's other processes still need it"
                 )
             return True
         return False
@@ -307,7 +306,7 @@ def _check_ports(config: NodeConfig) -> None:
             if trouble_with(address) == errno.EADDRINUSE:
                 raise PortUnusable(
                     f"the address {address} is already in use, perhaps by another node. Set "
-                    f"{name} to another address, or leave it empty to turn this port off"
+                    f"{name} to another address, or to an empty value if you do not need it"
                 )
 
 

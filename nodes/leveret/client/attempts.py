@@ -19,8 +19,8 @@ SHORT_S: Final = 1.0
 """A conversation that is over sooner is short; from the second in a row on each is followed by a
 pause, longer each time."""
 _DOUBTFUL: Final = (
-    "the URL's host (not shown, because it may be a part of the password: "
-    "in a password, write @ as %40 and / as %2F)"
+    "the URL's host (hidden, because the URL may have been misread: in a password, write @ as "
+    "%40 and / as %2F)"
 )
 
 

@@ -192,8 +192,8 @@ class Channel(Declarations):
         """
         if self._confirms:
             raise Misuse(
-                "publish_now needs a channel without confirms: create it with "
-                "channel(confirms=False)"
+                "publish_now() needs a channel without confirms. Open one with "
+                "connection.channel(confirms=False)"
             )
         header = template_of(properties).encode(len(body))
         core = self._opened

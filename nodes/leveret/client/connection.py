@@ -117,9 +117,7 @@ class Connection(Traffic):
 
     async def __aenter__(self) -> Self:
         if self._nursery is not None:
-            raise Misuse(
-                "a connection can be opened only once: call connect() again to get a new connection"
-            )
+            raise Misuse("this connection was already opened once; call connect() to get a new one")
         try:
             self._token = trio.lowlevel.current_trio_token()
         except RuntimeError:

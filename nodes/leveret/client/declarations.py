@@ -394,8 +394,8 @@ class Declarations(Asking):
         keys = tuple(map(str, range(partitions) if isinstance(partitions, int) else partitions))
         if isinstance(partitions, str) or not keys or len(set(keys)) < len(keys):
             raise Misuse(
-                f"the argument `partitions` cannot be {partitions!r}. Pass a positive number, or "
-                "a list of binding keys without duplicates"
+                "`partitions` must be a positive number or a list of distinct binding keys, not "
+                f"{partitions!r}"
             )
         found = SuperStream(name, keys)
         table: dict[str, Value] = {"x-queue-type": "stream", "x-queue-leader-locator": "balanced"}

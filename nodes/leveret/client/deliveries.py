@@ -139,8 +139,8 @@ class Deliveries:
                     raise again(consumer.error) from None
                 if self._parking.is_taken:
                     raise Misuse(
-                        "another task is already waiting for a message from this consumer: give "
-                        "each task its own consumer, or let one task pass the messages on"
+                        "two trio tasks are reading from this consumer at the same time. Give "
+                        "each task its own consumer"
                     )
                 consumer.notify = self._parking.wake
                 await self._parking.wait()

@@ -58,7 +58,7 @@ class ConnectFailed(ClientError):
     def __init__(self, attempts: Sequence[tuple[str, str]]) -> None:
         lines = "".join(f"\n  {address}: {reason}" for address, reason in attempts)
         if attempts and all(reason == _REFUSED for _, reason in attempts):
-            lines += "\nNobody listens there: start the broker, or correct host and port."
+            lines += "\nNothing is listening there: start the broker, or correct the host and port."
         super().__init__(f"no broker could be reached:{lines}")
         self.attempts = list(attempts)
 
@@ -216,7 +216,7 @@ def channel_error(reply_code: int, reply_text: str) -> ChannelClosed:
         found = _INEQUIVALENT.search(reply_text)
         if found:
             text += (
-                f"\n{found['what']} {found['of']!r} exists with another {found['name']!r}: "
+                f"\n{found['what']} {found['of']!r} exists with a different {found['name']!r}: "
                 f"you asked for {found['wanted']}, it has {found['current']}. "
                 "Declare it with the existing value, or delete it first."
             )
@@ -267,7 +267,10 @@ def again(error: ClientError) -> ClientError:
 
 _DO: Final = {
     404: "Declare the queue or exchange first, or correct its name or the virtual host in the URL.",
-    405: "Only the connection that declared the queue can use it: use that one, or another queue.",
+    405: (
+        "The queue is exclusive to the connection that declared it. Use that connection, or "
+        "another queue."
+    ),
 }
 _BY_CODE: Final[dict[int, type[ChannelClosed]]] = {
     403: AccessRefused,

@@ -105,6 +105,6 @@ class ConnectionFace:
         """Note that a node is left because it is cut off; what to tell of that."""
         self._left_s = now_s
         return ConnectionLost(
-            "the client left this node, because the node is cut off from its cluster: "
-            f"{self._core.blocked}"
+            "the client disconnected from its node, because that node is cut off from the "
+            f"cluster: {self._core.blocked}"
         )

@@ -125,8 +125,8 @@ def log_unsettled(queue: str, error: Exception) -> None:
     """Tell the log that a message is not settled, so that it comes again."""
     told = {"queue": queue, "error": str(error)}
     log.warning(
-        "a message from the queue %(queue)r was not acknowledged, so it will be delivered again: "
-        "%(error)s",
+        "a message from the queue %(queue)r was not acknowledged, so it will be delivered again. "
+        "Reason: %(error)s",
         told,
         extra=told,
     )

@@ -11,8 +11,10 @@ import ssl
 from typing import Final
 
 _DO: Final = {
-    "WRONG_VERSION_NUMBER": "the port does not use TLS: write amqp://, or the broker's port for TLS"
-    " (most often 5671)",
+    "WRONG_VERSION_NUMBER": (
+        "the port does not use TLS: change the URL to amqp://, or use the broker's TLS port "
+        "(usually 5671)"
+    ),
     "UNSUPPORTED_PROTOCOL": "the broker supports only TLS versions that are too old for"
     " this program",
     "ALERT_PROTOCOL_VERSION": "the broker supports none of the TLS versions that this program"
@@ -80,7 +82,7 @@ def _about_certificate(verify_code: int) -> str:
         return "the clock of this machine or of the broker may be wrong"
     if verify_code in _OTHER_NAMES:
         return (
-            "connect to a host name that is in the certificate, or add this name to the URL:"
-            " server_name_indication=…"
+            "connect to a host name that is in the certificate, or add such a name to the URL: "
+            "server_name_indication=…"
         )
     return "if you trust its authority, add the authority's file to the URL: cacertfile=…"

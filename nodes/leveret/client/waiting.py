@@ -91,6 +91,6 @@ class Parking:
 def misused() -> Misuse:
     """The error for a call from a thread where the connection does not live."""
     return Misuse(
-        "a connection belongs to the thread and trio.run() that opened it: from another thread "
-        "use trio.from_thread.run(), or leveret.client.blocking, which is made for threads"
+        "this connection was opened in another thread or another trio.run(). Call it through "
+        "trio.from_thread.run(), or use leveret.client.blocking, which works from any thread"
     )

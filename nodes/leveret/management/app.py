@@ -74,7 +74,7 @@ def make_app(parts: NodeParts, controls: Controls, nursery: trio.Nursery) -> ASG
         result = await route.answer(call)
         if request.method not in SAFE_METHODS:
             said = {"user": asker.user, "method": request.method, "path": request.scope["path"]}
-            log.info("a user changed something through the HTTP API", extra=said)
+            log.info("a user made a change through the HTTP API", extra=said)
         return result
 
     paths = list(_paths(all_routes(), answer))
@@ -135,8 +135,8 @@ def _endpoint(
             raise CallError(
                 406,
                 "not_acceptable",
-                "this path can return only application/json, but the Accept header does not allow "
-                "that type",
+                "the API returns only application/json, but the request's Accept header does not "
+                "allow that type",
             )
         route = known.get(request.method)
         if route is None:

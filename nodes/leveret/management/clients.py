@@ -64,9 +64,9 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
 async def close_connections(call: Call, name: str | None = None) -> None:
-    """Close every connection that matches the path.
+    """Close the connections that the path names.
 
-    To tell the disconnected clients why, put a reason in the request header `x-reason`.
+    To give the clients a reason, set the request header `x-reason`.
     """
     _check_user(call, "administrator")
     reason = call.request.headers.get("x-reason") or CLOSED_BY_USER

@@ -110,7 +110,7 @@ async def delete_parameter(call: Call, component: str, vhost: str, name: str) ->
 
 @route("PUT /api/global-parameters/{name}")
 async def put_global_parameter(call: Call, name: str) -> Outcome:
-    """Set a global parameter. Its value can be any JSON. Body: `value`."""
+    """Set a global parameter. Its value can be any JSON. Request fields: `value`."""
     wanted = await call.json()
     if not isinstance(wanted, dict) or "value" not in wanted:
         raise bad_request("[{key_missing,value}]")

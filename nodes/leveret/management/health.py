@@ -163,8 +163,8 @@ async def check_certificate(call: Call, within: str, unit: str) -> object:
     days = DAYS.get(unit.lower())
     if days is None or not within.isdecimal():
         raise bad_request(
-            "the period is not valid. End the URL with a number and a unit, such as /1/months "
-            f"for one month. The units are: {', '.join(DAYS)}"
+            "the URL must end with a time span in the form /NUMBER/UNIT, such as /3/months. The "
+            f"units are: {', '.join(DAYS)}"
         )
     path = call.parts.config.amqp.tls_certificate
     if path is None:

@@ -49,8 +49,8 @@ _Properties = msgspec.defstruct(
 async def publish(call: Call, vhost: str, exchange: str) -> Shown:
     """Publish a message, and report whether the message was routed to a queue.
 
-    Body: `routing_key`, `properties`, `payload`, and `payload_encoding`, which is `string` or
-    `base64`.
+    Request fields: `routing_key`, `properties`, `payload`, `payload_encoding`. The encoding is
+    `string` or `base64`.
     """
     given = await call.body(dict[str, Any])
     missing = [f"{{key_missing,{name}}}" for name in NEEDED if given.get(name) is None]

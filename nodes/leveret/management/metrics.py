@@ -358,7 +358,10 @@ def _of_workflows(call: Call) -> Metric:
         for vhost in model.vhosts()
         for workflow, state, count in listed_counts(model, vhost.name)
     ]
-    about = "Runs in the whole cluster that are paused, or have ended and not yet expired"
+    about = (
+        "Number of workflow runs in the cluster that are paused or have ended; expired runs "
+        "don't count"
+    )
     labels = ["vhost", "workflow", "state"]
     return _family(GaugeMetricFamily, "leveret_workflow_runs", about, rows, labels)
 

@@ -95,7 +95,7 @@ async def show_overview(call: Call) -> Shown:
 async def move_leader(call: Call, group: str, node: str) -> Transferred:
     """Make a node the leader of a Raft group."""
     if not group.isdecimal():
-        raise not_found("the Raft group in the path must be a number")
+        raise not_found(f"the Raft group must be given as a number, not {group!r}")
     return await call.ask(cluster_transfer, group=int(group), node=node)
 
 
@@ -148,8 +148,8 @@ class History:
 async def show_history(call: Call) -> Shown:
     """Show message statistics for the last 15 minutes.
 
-    The lists `published`, `delivered`, `acknowledged`, `ready` and `unacknowledged` have one value
-    for each time in `times_ms`.
+    The field `times_ms` lists the timestamps. For each timestamp, there is one value in each of the
+    lists `published`, `delivered`, `acknowledged`, `ready` and `unacknowledged`.
     """
     return await call.kept(History).show(call)
 

@@ -69,7 +69,7 @@ async def _bind(setting: str, address: Address, *, is_shared: bool) -> socket.so
         return _listen(family, str(place[0]), int(place[1]), is_shared=is_shared)
     except OSError as error:
         log.warning(
-            "the management page cannot listen on this address; choose another address",
+            "the management server cannot listen on its address; choose another one",
             extra={"address": str(address), "error": error.strerror, "setting": setting},
         )
         return None

@@ -75,7 +75,7 @@ def add_past(
     texts = query[f"{kind}_age"], query.get(f"{kind}_incr", "5")
     if not all(text.isdecimal() for text in texts):
         raise bad_request(
-            f"the parameters {kind}_age and {kind}_incr must each be a number of seconds"
+            f"the query parameters {kind}_age and {kind}_incr must be whole numbers of seconds"
         )
     every_s = PAST_EVERY_MS // 1000
     step = max(int(texts[1]) // every_s, 1)

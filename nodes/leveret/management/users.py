@@ -61,7 +61,7 @@ async def list_without_permissions(call: Call) -> object:
 
 @route("POST /api/users/bulk-delete")
 async def delete_users(call: Call) -> None:
-    """Delete several users. Body: `users`, a list of names."""
+    """Delete several users. Request fields: `users`, a list of names."""
     for user in (await call.body(dict[str, list[str]])).get("users", []):
         with unless_gone():
             await call.ask(delete_user, user=user)

@@ -325,7 +325,7 @@ class MqttSession:
         )
         if wanted.filter.group and wish.no_local:
             raise MqttError(
-                Reason.PROTOCOL_ERROR, "the option No Local is not allowed in a shared subscription"
+                Reason.PROTOCOL_ERROR, "a shared subscription cannot use the option 'No Local'"
             )
         channel = self._channel()
         before = self.subscriptions.get(wish.topic_filter)

@@ -189,7 +189,7 @@ class Wills:
         except CatalogTimeout:
             return  # it is this node that is cut off
         log.info(
-            "publishing the Last Will messages of MQTT clients that were connected to a lost node",
+            "a node has failed; publishing the Will Messages of its MQTT clients",
             extra={"node": node},
         )
         for (vhost, _), will in wills.items():

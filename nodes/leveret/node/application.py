@@ -52,8 +52,8 @@ async def _serve_and_rest(
     with trio.CancelScope(shield=True):
         while await _serve(stop, config, on_ready, outside):
             log.info(
-                "the node is stopped and accepts no clients. Its process keeps running, so you "
-                "can start the node again with `leveret ctl start_app`"
+                "the node has stopped serving clients. To start it again, run `leveret ctl "
+                "start_app`"
             )
             if not await _rest(stop, config):
                 break

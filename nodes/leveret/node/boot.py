@@ -246,7 +246,7 @@ async def _run(
                 parts.phase = "serving"
                 on_ready(parts.endpoints)
                 log.info(
-                    "the node serves clients",
+                    "the node now serves clients",
                     extra={"node": ground.node, "boot": ground.identity.boot},
                 )
                 await stop.wait()

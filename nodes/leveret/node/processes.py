@@ -46,9 +46,9 @@ def numbers(config: NodeConfig, processors: int) -> list[int]:
             for number in reversed(there[wanted - 1 :])
         )
         raise TooFewProcesses(
-            f"the data folder {data_dir} belongs to {1 + len(there)} processes, but node.processes"
-            f" is {wanted}; start the node with --processes {1 + len(there)}. To have fewer"
-            " processes, run this after the start: " + "; ".join(removals)
+            f"the data folder {data_dir} has data for {1 + len(there)} processes, but "
+            f"node.processes is {wanted}; start the node with --processes {1 + len(there)}. "
+            "If you want fewer processes, run this afterwards: " + "; ".join(removals)
         )
     free = (number for number in range(2, 2 + wanted) if number not in there)
     return sorted([1, *there, *(next(free) for _ in range(wanted - 1 - len(there)))])

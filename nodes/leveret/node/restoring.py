@@ -46,7 +46,7 @@ def restore(back_up: Path, folder: Path) -> Restored:
     """
     for name, what in (
         (MEMBER_FILE, "it is not a back-up"),
-        (SURVIVOR_FILE, "a node has already started with it"),
+        (SURVIVOR_FILE, "a node has already used it as its data folder"),
     ):
         if not (back_up / name).is_file():
             raise CannotRestore(f"the folder {back_up} cannot be restored, because {what}")

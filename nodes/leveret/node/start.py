@@ -163,9 +163,8 @@ def _check_shards(config: NodeConfig, catalog: Catalog) -> None:
     cluster = catalog.model.cluster
     if cluster is not None and cluster.shards > config.consensus.shards:
         raise MembershipError(
-            f"the setting consensus.shards is too low. The cluster already has {cluster.shards} "
-            "Raft groups for queues, and groups cannot be removed. Raise the setting from "
-            f"{config.consensus.shards} to at least {cluster.shards}"
+            f"the setting consensus.shards must be at least {cluster.shards}, not "
+            f"{config.consensus.shards}. A cluster cannot reduce its number of shards"
         )
 
 

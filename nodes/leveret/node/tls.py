@@ -72,7 +72,7 @@ class ClientCertificates:
         """
         self._looked_at = self._marks()
         self._context = server_context(self._config)
-        log.info("the node now uses the new certificates for clients")
+        log.info("the node now uses the new TLS certificates for its client connections")
 
     async def follow(self) -> None:
         """Read the files again whenever they are others, until cancelled."""

@@ -47,7 +47,7 @@ _REMEDIES: Final[tuple[tuple[type[ClientError], Kind, str], ...]] = (
     (
         ConnectFailed,
         Kind.UNREACHABLE,
-        "Start one with `leveret node`, or measure another: leveret perf amqp://HOST:PORT",
+        "Start a broker with `leveret node`, or give a broker's URL: leveret perf amqp://HOST:PORT",
     ),
     (
         AuthenticationRefused,

@@ -229,13 +229,19 @@ class AggregateActor(ProcessorActor):
             self._end(group, "")
         elif group.size_bytes >= BODY_BYTES_MAX:
             self._end(
-                group, f"the message reached {group.size_bytes} bytes before all parts arrived"
+                group,
+                f"the combined message reached its size limit ({group.size_bytes} bytes) "
+                "before all parts arrived",
             )
         while (
             self._waiting >= definition.src_prefetch_count or self._waiting_bytes >= HELD_BYTES_MAX
         ):
             oldest = next(iter(self._groups.values()))
-            self._end(oldest, "the processor had no room to wait longer for the missing parts")
+            self._end(
+                oldest,
+                "the processor was holding too many messages, so it stopped waiting for the "
+                "missing parts",
+            )
 
     def _end(self, group: Group, incomplete: str) -> None:
         """Make a message of a group as soon as that is written down."""
@@ -393,8 +399,8 @@ def _as_json(part: Taken) -> bytes:
         return body
     if (text := text_of(body)) is None and part.body is None:
         raise ProcessingFailed(
-            "cannot add the message to the aggregate's JSON array, because its body is neither "
-            "JSON nor text"
+            "cannot add the message to a JSON array, because the message's body is neither JSON "
+            "nor text"
         )
     return encoded(part.body if part.body is not None else text)
 

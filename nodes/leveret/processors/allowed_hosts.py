@@ -116,9 +116,9 @@ def allowed(host: str, port: int, found: Sequence[str], listed: Iterable[Listed]
     if not good:
         addresses = ", ".join(found) or "(none)"
         raise HostRefused(
-            f"the host {host} has the address {addresses}, which is not public. To allow calls to "
-            "such a host, add its IP address to processors.web_hosts. Listing its name is not "
-            "enough"
+            f"processors may call only public addresses, but the host {host} resolves to "
+            f"{addresses}. To allow the call, add that IP address to the setting "
+            "processors.web_hosts"
         )
     return good
 

@@ -99,14 +99,14 @@ class Definition(
                 "a processor needs exactly one source: set either src-queue or src-exchange"
             )
         if self.src_exchange is None and self.src_exchange_key is not None:
-            raise DefinitionError("src-exchange-key works only together with src-exchange")
+            raise DefinitionError("src-exchange-key is set, but src-exchange is missing")
         if self.dest_queue is not None and self.dest_exchange is not None:
             raise DefinitionError(
                 "a processor can have only one destination: set either dest-queue or "
                 "dest-exchange, not both"
             )
         if self.dest_exchange is None and self.dest_exchange_key is not None:
-            raise DefinitionError("dest-exchange-key works only together with dest-exchange")
+            raise DefinitionError("dest-exchange-key is set, but dest-exchange is missing")
         if self.needs_destination and self.dest_queue is None and self.dest_exchange is None:
             raise DefinitionError(
                 "a processor of this type needs a destination: set dest-queue or dest-exchange"
@@ -173,8 +173,8 @@ class Aggregate(Definition, frozen=True, kw_only=True, tag="aggregate"):
         for text in (self.by, self.number, self.total):
             if Expression(text).growth > KEY_GROWTH_MAX:
                 raise DefinitionError(
-                    f"the expression {text!r} is too slow. An aggregate processor evaluates it "
-                    "for every message, so use a simpler expression"
+                    f"the expression {text!r} is too complex for an aggregate processor; use a "
+                    "simpler expression"
                 )
         if self.src_queue is not None and self.src_queue == self.incomplete_queue:
             raise DefinitionError(
@@ -229,7 +229,9 @@ class WebCall(Web, frozen=True, kw_only=True, tag="web-call"):
         super().check()
         for status in self.status_queues:
             if not re.fullmatch("[1-5]([0-9]{2}|xx)", status):
-                raise DefinitionError(f'a status must look like "404" or "4xx", not {status!r}')
+                raise DefinitionError(
+                    f'an HTTP status must look like "404" or "4xx", not {status!r}'
+                )
 
 
 class WebHook(Web, frozen=True, kw_only=True, tag="web-hook"):
@@ -247,8 +249,8 @@ class WebHook(Web, frozen=True, kw_only=True, tag="web-hook"):
         super().check()
         if self.dest_queue is not None or self.dest_exchange is not None:
             raise DefinitionError(
-                "a web hook cannot have dest-queue or dest-exchange, because it publishes "
-                "nothing. To publish the service's answers, use the type web-call"
+                "a web-hook processor cannot have dest-queue or dest-exchange. If you need a "
+                "destination, use the type web-call"
             )
         if self.secret is not None:
             key_of(self.secret)
@@ -283,9 +285,8 @@ def split_url(url: str) -> Url:
     shown = "this" if "@" in url else repr(url)  # a password stands before an @
     if found is None:
         raise DefinitionError(
-            f"{shown} is not a valid URL. Write a URL such as "
-            f"https://api.example.com/items/{{body.id}}. The host must not contain a placeholder. "
-            "Put passwords in request-headers, not in the URL"
+            f"{shown} is not a valid URL. Write a URL such as https://api.example.com/items, "
+            "without a password and without placeholders in the host name"
         )
     scheme = found["scheme"].lower()
     port = int(found["port"] or (443 if scheme == "https" else 80))
@@ -351,10 +352,7 @@ def check_name(name: str) -> None:
         DefinitionError: it cannot be one.
     """
     if not name.strip() or len(failed_queue(name, Definition()).encode()) > SHORTSTR_MAX:
-        raise DefinitionError(
-            "a processor's name must be 1 to 238 bytes long, so that it fits into the names of "
-            "the processor's queues"
-        )
+        raise DefinitionError("a processor's name must be 1 to 238 bytes long")
 
 
 def write_definition(definition: AnyDefinition) -> bytes:

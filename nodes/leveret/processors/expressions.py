@@ -88,9 +88,8 @@ class Expression:
         """Whether its text says more than where to look."""
         if self.growth > GROWTH_MAX:
             raise ExpressionError(
-                f"the result of the expression {text!r} might be too large: up to {self.growth} "
-                f"times the size of the message. The limit is {GROWTH_MAX} times. Use a simpler "
-                "expression"
+                f"the expression {text!r} is not allowed, because its result could be "
+                f"{self.growth} times as large as the message. The limit is {GROWTH_MAX} times"
             )
 
     def of(self, message: Any, size_bytes: int) -> Any:  # noqa: ANN401 - a value of JSON
@@ -101,7 +100,8 @@ class Expression:
         """
         if self.growth * size_bytes > EFFORT_MAX:
             raise ExpressionError(
-                f"the expression {self.text!r} is too slow for a message of {size_bytes} bytes"
+                f"the expression {self.text!r} would take too long on a message of {size_bytes} "
+                "bytes. Simplify the expression, or send smaller messages"
             )
         try:
             return self._compiled.search(message, options=_OPTIONS)
@@ -144,10 +144,11 @@ class Template:
                 continue
             value = part.of(message, size_bytes)
             if value is None or isinstance(value, list | dict):
+                placeholder = "{" + part.text + "}"
                 found = "null" if value is None else "a list or an object"
                 raise ExpressionError(
-                    f"the placeholder {{{part.text}}} cannot be filled in, because its value is "
-                    f"{found}. A template accepts only strings, numbers and booleans"
+                    f"the placeholder {placeholder} needs a string, a number or a boolean, but "
+                    f"got {found}"
                 )
             texts.append(quote(value if isinstance(value, str) else json.dumps(value)))
         return "".join(texts)

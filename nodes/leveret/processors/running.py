@@ -201,7 +201,7 @@ class Runner:
                     tell(running.ref, Stop())
                 await running.ref.stopped()
             nursery.cancel_scope.cancel()
-        log.info("a processor no longer runs on this node", extra=place.told)
+        log.info("a message processor has stopped on this node", extra=place.told)
 
     @asynccontextmanager
     async def _maker(

@@ -73,8 +73,8 @@ class Transforming:
             changes = self._headers.of(*taken.given(self._headers))
             if not isinstance(changes, dict):
                 raise ProcessingFailed(
-                    f"the expression {self._headers.text!r} must return the new headers as an "
-                    "object, but returned another type"
+                    f"the expression {self._headers.text!r} must return a JSON object with the "
+                    "new headers"
                 )
             table = {**(properties.headers or {}), **changes}
             properties.headers = {name: one for name, one in table.items() if one is not None}
@@ -148,7 +148,9 @@ class Splitting:
             raise ProcessingFailed("the message's body is not a JSON array")
         text = text_of(taken.record.body)
         if text is None:
-            raise ProcessingFailed("the message's body is neither an array nor lines of text")
+            raise ProcessingFailed(
+                "cannot split the message, because its body is neither an array nor text"
+            )
         # Not all that Python takes for the end of a line: JSON may have such characters in texts.
         return [line.encode() for line in _END_OF_LINE.split(text) if line.strip()], properties
 

@@ -189,7 +189,7 @@ class Decoder:
             if taken is not None:
                 return Publish(publisher, *taken, [], b"", size_bytes)
         if count * (ID_BYTES + SIZE.size) > end - at:
-            raise ValueError("the publish frame has too many entries")
+            raise ValueError("the publish frame contains too many messages")
         ids, entries, invalid = [], [], []
         values: list[str | None] = []
         value: str | None = None
@@ -221,7 +221,7 @@ class Decoder:
             if has_values:
                 values.append(value)
         if at != end:
-            raise ValueError("the sizes of the entries do not match the size of the frame")
+            raise ValueError("the size of the publish frame does not match the messages in it")
         taken = b"".join(ids), b"".join(entries), len(entries) + batched
         return Publish(publisher, *taken, values, b"".join(invalid), size_bytes)
 

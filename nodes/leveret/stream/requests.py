@@ -104,7 +104,9 @@ class Requests:
                 queue = await self.find(request.stream, "read")
                 offset = (await self._query(queue, request.reference)).stored_offset
                 if offset is None:
-                    raise Refused(Code.NO_OFFSET, "no offset is stored under this name")
+                    raise Refused(
+                        Code.NO_OFFSET, "the stream has no stored offset for this consumer name"
+                    )
                 return u64(offset)
             case frames.StreamStats():
                 facts = await self._query(await self.find(request.stream, "read"), "")

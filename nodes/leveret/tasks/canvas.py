@@ -92,10 +92,7 @@ class _Several(Signature):
 
     @property
     def type(self) -> Task[..., Any, Any]:
-        raise ImproperlyConfigured(
-            "this signature has no attribute 'type', because it combines several tasks "
-            f"({self.task}). Only the signature of a single task has this attribute"
-        )
+        raise ImproperlyConfigured("chains, groups and chords have no attribute 'type'")
 
 
 class chain(_Several):  # noqa: N801 - Celery's name

@@ -270,8 +270,8 @@ def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any
         names = ", ".join(sorted(_BY_TYPE[one].name for one in accept if one in _BY_TYPE))
         what = found.name if found is not None else kind
         raise ContentDisallowed(
-            f"the content type {what!r} is refused. The setting accept_content allows only these "
-            f"types: {names}"
+            f"the content type {what!r} is not allowed. The setting accept_content allows only "
+            f"these types: {names}"
         )
     try:
         return found.decode(body)
@@ -311,7 +311,8 @@ def compress(body: bytes, name: str) -> tuple[str, bytes]:
     found = _COMPRESSIONS.get(_OTHER_NAMES.get(plain, plain))
     if found is None:
         raise ImproperlyConfigured(
-            f"there is no compression {name!r}: choose one of {', '.join(sorted(_COMPRESSIONS))}"
+            f"there is no compression method {name!r}: choose one of "
+            f"{', '.join(sorted(_COMPRESSIONS))}"
         )
     return found[0], found[1](body)
 

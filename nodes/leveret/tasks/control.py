@@ -64,7 +64,7 @@ def stamps_of(written: Any) -> dict[str, Any]:
         found.setdefault(name.strip(), []).append(value.strip())
     if not found:
         raise ImproperlyConfigured(
-            "no stamps were given. Pass at least one stamp as NAME=VALUE, such as customer=17"
+            "select the tasks with at least one stamp (NAME=VALUE), such as customer=17"
         )
     return found
 

@@ -102,7 +102,8 @@ class crontab_parser:  # noqa: N801 - Celery's name
                     found = named(text)
         if found is None or not self.min_ <= found < self.min_ + self.max_:
             raise ParseException(
-                f"{text!r} is not a number from {self.min_} to {self.min_ + self.max_ - 1}"
+                f"the crontab value {text!r} must be a number from {self.min_} to "
+                f"{self.min_ + self.max_ - 1}"
             )
         return found
 

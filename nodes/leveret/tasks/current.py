@@ -123,7 +123,7 @@ def app_or_default(app: Any = None) -> Any:
     """Return an app, or the current one for None."""
     if app is None and _traces[0]:
         log.warning(
-            "no app was passed to app_or_default(), so it returns the current app",
+            "app_or_default() was called without an app; falling back to the current app",
             stack_info=True,
         )
     return current_app() if app is None else app

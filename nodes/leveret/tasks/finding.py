@@ -61,14 +61,14 @@ def find_app(name: str | None) -> App:
         type(one).__module__ == "celery.app.base" for one in vars(module).values()
     ):
         raise ImproperlyConfigured(
-            f"the app in {name!r} comes from the celery package, not from Leveret. Change the "
-            "import in that module to `from leveret.tasks import Celery`, or run the project "
-            "unchanged with --as-celery"
+            f"the app in {name!r} uses Celery, not Leveret. Either change its import to `from "
+            "leveret.tasks import Celery`, or pass --as-celery to run it on Leveret without "
+            "changes"
         )
     if found is None:
         raise ImproperlyConfigured(
-            f"there is no app in {name!r}: create one there with `app = App(…)`, or choose it with "
-            f"-A {module_name}:NAME"
+            f"there is no app in {name!r}. Create one with `app = App(…)`, or give your app's "
+            f"name with -A {module_name}:NAME"
         )
     found.set_current()  # the project may have made other apps after it
     return found

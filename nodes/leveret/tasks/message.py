@@ -387,7 +387,10 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
     if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
         raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     if not isinstance(embed, dict):
-        raise InvalidTaskError("the third part of a task's body must be a dictionary")
+        raise InvalidTaskError(
+            "the body of a task message must be [args, kwargs, embed], and its third item must "
+            "be a dictionary"
+        )
     id_ = str(headers.get("id") or properties.correlation_id or "")
     request = Request(str(headers["task"]), id_, list(args), kwargs)
     request.ignore_result = None

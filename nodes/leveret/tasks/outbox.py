@@ -140,5 +140,7 @@ class Relay:
                 while not self._is_over and self._send_one():
                     pass
             except Exception as error:  # noqa: BLE001 - the broker or the database; both come back
-                log.warning("could not send the tasks in the outbox; trying again later: %s", error)
+                log.warning(
+                    "could not send the tasks in the outbox; trying again later. Reason: %s", error
+                )
                 wait_s = AGAIN_S

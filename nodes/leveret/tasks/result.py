@@ -220,9 +220,9 @@ class AsyncResult(ResultBase, Generic[T]):
             self.app.look_up(self.id, math.inf if timeout is None else timeout)
             if self.app.replies.has_dropped(self.id) and self.app.reply_to() != STREAM:
                 raise BackendGetMetaError(
-                    f"the result of task {self.id} is lost. Your broker does not store results, "
-                    "so only the AsyncResult object has them. Keep this object for as long as "
-                    "you need the result"
+                    f"the result of task {self.id} was discarded, because your program did not "
+                    "keep the AsyncResult that delay() returned. Keep that object, or use a "
+                    "Leveret broker, which stores results"
                 )
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
                 with suppress(builtins.TimeoutError):

@@ -38,8 +38,7 @@ class _Entity:
         found = given or self.channel
         if found is None:
             raise ImproperlyConfigured(
-                "this queue or exchange needs a channel. For example, write "
-                "queue(channel).declare() instead of queue.declare()"
+                "this queue or exchange has no channel. Pass one, as in queue(channel).declare()"
             )
         return getattr(found, "default_channel", found)
 

@@ -266,7 +266,9 @@ class Runnable(Generic[P, R, T]):
         if request.called_directly:
             # There is no message that could come again.
             raise exc or Retry(
-                "only a worker can repeat a task, but this one was called as a function", exc
+                "the task cannot be retried, because it was called as a function and not by a "
+                "worker",
+                exc,
             )
         if most is not None and request.retries >= most:
             if exc is not None:

@@ -209,8 +209,8 @@ def _zone_of(moment: datetime) -> tzinfo:
     if abs(in_utc(moment) - clock.now()) < timedelta(minutes=1):
         return UTC
     raise ImproperlyConfigured(
-        "the crontab's nowfun returns a time without a time zone. Remove nowfun, and give the "
-        "crontab a time zone instead, such as tz=ZoneInfo('Europe/Berlin')"
+        "the crontab's `nowfun` function returns a naive datetime. Remove `nowfun`, and pass a "
+        "time zone instead, such as tz=ZoneInfo('Europe/Berlin')"
     )
 
 
@@ -491,8 +491,8 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
     if isinstance(written, solar):
         return {"solar": [written.event, written.lat, written.lon]}
     raise ImproperlyConfigured(
-        "only intervals, crontab(…) and solar(…) can be added at run time. Define this schedule "
-        f"in beat_schedule instead: {written!r}"
+        f"cannot add the schedule {written!r} at run time, because it is not an interval, a "
+        "crontab or a solar schedule. Define it in beat_schedule instead"
     )
 
 

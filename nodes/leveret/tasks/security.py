@@ -97,7 +97,7 @@ class Signing:
         try:
             public.verify(signature, body, self._padding, self._digest)
         except InvalidSignature:
-            raise SecurityError("the signature does not match the message") from None
+            raise SecurityError("the message's digital signature is invalid") from None
         return content.decode(kind.decode(errors="replace"), body, self._accept)
 
 
@@ -160,9 +160,9 @@ def set_up(
         conf.result_serializer = NAME  # callers read nothing else, either
     elif conf.result_serializer not in (conf.result_accept_content or conf.accept_content):
         raise ImproperlyConfigured(
-            "the app cannot read its own results, because it does not accept the serializer "
-            f"{conf.result_serializer!r}. Add this serializer to result_accept_content. Or, to "
-            "sign the results, set result_serializer='auth'"
+            "the app accepts only signed results, but result_serializer is "
+            f"{conf.result_serializer!r}. Set result_serializer='auth', or allow unsigned results "
+            "with result_accept_content"
         )
 
 

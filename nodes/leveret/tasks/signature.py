@@ -452,8 +452,8 @@ def signature(varies: Any, *args: Any, app: Caller | None = None, **options: Any
         return Signature(varies, *args, **{"app": app, **options})
     if not isinstance(varies, Mapping) or "task" not in varies:
         raise ImproperlyConfigured(
-            f"expected a signature, such as add.s(), or a dictionary with the key 'task', "
-            f"not {varies!r}"
+            f"{varies!r} is not a signature. Pass a signature such as add.s(), or a dictionary "
+            "with the key 'task'"
         )
     kind = _KINDS.get(varies.get("subtask_type") or "", Signature)
     found = kind.__new__(kind)

@@ -303,7 +303,9 @@ class Task(Runnable[P, R, T]):
         """
         sig = sig.clone()  # the program may use it again
         if "chord" in sig.options:
-            raise ImproperlyConfigured("A signature replacing a task must not be part of a chord")
+            raise ImproperlyConfigured(
+                "replace() does not accept a signature that has the option 'chord'"
+            )
         if isinstance(sig, chain) and not sig.tasks:
             raise ImproperlyConfigured("Cannot replace with an empty chain")
         if ends_in_group(sig):

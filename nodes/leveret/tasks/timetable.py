@@ -103,7 +103,9 @@ class Timetable:
         try:
             plain = json.loads(json.dumps(said))
         except TypeError as error:
-            raise ImproperlyConfigured(f"the entry cannot be written as JSON: {error}") from None
+            raise ImproperlyConfigured(
+                f"the schedule entry cannot be written as JSON: {error}"
+            ) from None
         kind, encoding, body = encoded(self._app, plain)
         queue = queue_of(self._app)
         properties = Properties(

@@ -52,7 +52,9 @@ class Group:
         return [url for node in self._nodes.values() for url in node.management_urls]
 
     async def __aenter__(self) -> Self:
-        assert self._nursery is None, "a broker is entered once: make another one"
+        assert self._nursery is None, (
+            "this broker has already been used in `async with`: create a new one"
+        )
         self._nursery = trio.open_nursery()
         nursery = await self._nursery.__aenter__()
         try:

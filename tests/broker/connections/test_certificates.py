@@ -140,7 +140,7 @@ def test_a_certificate_without_such_an_alternative_name_names_nobody(
 
     with pytest.raises(
         LoginRefused,
-        match=r"does not have the subject alternative name .* amqp\.tls_login_san_type",
+        match=r"no user name in its subject alternative names .* amqp\.tls_login_san_type",
     ):
         user_of(shown, LoginFrom(SUBJECT_ALTERNATIVE_NAME, "dns", 1))
 

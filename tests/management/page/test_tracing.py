@@ -56,7 +56,7 @@ async def test_messages_are_found_and_deleted_and_the_queue_says_why_the_rest_wa
         visitor.click("Delete 2 messages")
         visitor.see("0 messages match, of 1 in 1 queue.")
         visitor.go("#/queues/%2F/orders")
-        visitor.see("1 message waits, and the queue has no consumer.")
+        visitor.see("1 message is waiting, and the queue has no consumer.")
 
     async with visited(driver) as here, connect(here.broker.url) as c, c.channel() as channel:
         await channel.declare_queue("orders", durable=True)

@@ -188,7 +188,9 @@ def deploy(folder: Path, runs: int) -> None:
             _until_all_wait(order.app, opened)
 
             code, said = leveret("check-workflows", "-A", "careless", *here)
-            assert (1, True) == (code, f"{runs} of the {runs} unfinished runs" in said), said
+            assert (1, True) == (code, f"{runs} of the {runs} unfinished workflow runs" in said), (
+                said
+            )
             assert "has 'charge' as step 1, but the code has 'check' as step 1 (" in said
             url = f"http://guest:guest@127.0.0.1:{port}"
             code, said = leveret("check-workflows", "-A", "new", "--url", url)

@@ -316,7 +316,7 @@ def test_old_code_does_not_continue_a_run_that_has_chosen_the_new_code():
     run = Run(new)
     run.signal("go")
 
-    with pytest.raises(Mismatch, match=r"old code called flow.version\('nap'\)"):
+    with pytest.raises(Mismatch, match=r"no longer calls flow.version\('nap'\)"):
         Run(old, run.stored)
 
 

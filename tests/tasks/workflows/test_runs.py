@@ -497,7 +497,7 @@ async def test_a_wait_that_the_broker_cannot_keep_fails(app, leveret_worker, aut
         await flow.sleep(4000 * DAY)
 
     async with leveret_worker(app):
-        with pytest.raises(ValueError, match="a workflow's waiting time must be 0 to"):
+        with pytest.raises(ValueError, match="a workflow's waiting time must be between 0 and"):
             await (await long.send())
 
 

@@ -334,8 +334,8 @@ class Member:
     def _take_back(self) -> None:
         """Undo the early entries that the log has lost, and submit this node's part again."""
         log.warning(
-            "several nodes failed at once, so queues with `x-durability: written` may have lost "
-            "their newest messages",
+            "several nodes failed at once. Queues that do not wait for the disk (x-durability: "
+            "written) may have lost their newest messages",
             extra={"group": self.number},
         )
         self.log.begin_again()

@@ -83,13 +83,12 @@ def check_continues(log: GroupLog, snapshot: SnapshotMark | None) -> None:
     if not log.first_index < index <= log.last_index:
         have = f"{log.first_index} to {log.last_index}"
         raise BadSnapshot(
-            f"the snapshot does not fit the log: the snapshot ends at entry {index}, but the log "
-            f"has the entries {have}"
+            f"the snapshot does not match the Raft log. The snapshot ends at entry {index}, but "
+            f"the log contains only the entries {have}"
         )
     if (log.term_at(index - 1), log.term_at(index)) != (snapshot.previous_term, snapshot.term):
         raise BadSnapshot(
-            "the snapshot does not match the Raft log. They disagree about the Raft term of entry "
-            f"{index - 1} or entry {index}"
+            f"the snapshot does not match the Raft log: their terms differ near entry {index}"
         )
 
 

@@ -384,8 +384,8 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             return last, matched_term if matched == last else log.term_at(last), [], matched
         if matched < last and matched < self.core.commit_index:
             raise SafetyViolation(
-                f"the leader's log contradicts the committed entry {matched + 1} on this node; "
-                "please report this"
+                f"this node and the leader disagree about log entry {matched + 1}, which is "
+                "already committed; please report this"
             )
         return matched, matched_term, new, matched
 

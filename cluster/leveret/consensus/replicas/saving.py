@@ -45,7 +45,7 @@ class Store:
             await self._snapshots.leave(self._log.number, index)
         except OSError:
             log.exception(
-                "this node could not leave a Raft group, because writing to the disk failed; "
+                "this node is leaving a Raft group, but could not save that change to disk; "
                 "trying again",
                 extra={"group": self._log.number},
             )

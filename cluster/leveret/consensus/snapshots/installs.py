@@ -202,7 +202,7 @@ class Install:
             self._kept_at = self._durability.appended
             log.info(
                 "received the snapshot of a Raft group from another node; now fetching the "
-                "messages that the snapshot refers to",
+                "missing log entries",
                 extra={"index": mark.index, "bytes": self._size, "entries": len(self._missing)},
             )
 

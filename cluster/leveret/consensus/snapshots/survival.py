@@ -45,7 +45,7 @@ def go_on_alone(
         group_log.save_vote(term, node)
         group_log.append(alone, group_log.last_index + 1, term)
     log.warning(
-        "this node is now the only member of its Raft groups, because an operator ran `leveret "
-        "ctl cluster survive` or restored a back-up",
+        "this node is now the only member of its cluster. This is expected after you restore a "
+        "back-up or run `leveret ctl cluster survive`",
         extra={"node": node},
     )

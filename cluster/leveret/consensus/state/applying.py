@@ -116,8 +116,9 @@ class Applied:
         for batch, at in batches:
             if batch.node == self._node and batch.boot > self._boot:
                 raise SafetyViolation(
-                    f"this data folder is an outdated copy. Start node {self._node} with its "
-                    "newest data folder. If that folder is lost, use an empty one"
+                    f"the data folder of node {self._node} is out of date; perhaps it was copied "
+                    "from a back-up. Replace it with the node's latest data folder, or with an "
+                    "empty one"
                 )
             if not self.sessions.admit(batch):
                 continue

@@ -102,9 +102,8 @@ def _alternative_name(certificate: x509.Certificate, login_from: LoginFrom) -> s
         return str(of_type[login_from.san_index])
     except (x509.ExtensionNotFound, IndexError):
         raise LoginRefused(
-            "the client's certificate does not have the subject alternative name that should "
-            "contain the user name. Check the settings amqp.tls_login_san_type and "
-            "amqp.tls_login_san_index"
+            "the client's certificate contains no user name in its subject alternative names "
+            "(SAN). Check the settings amqp.tls_login_san_type and amqp.tls_login_san_index"
         ) from None
 
 

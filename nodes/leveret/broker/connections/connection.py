@@ -565,7 +565,7 @@ class ConnectionActor(Actor[object]):
                 self._release()
             except Exception:  # each turn takes out the channel that it fails at
                 log.exception(
-                    "could not clean up a channel of a client whose connection crashed; please "
+                    "could not clean up a client's channel after an error in Leveret; please "
                     "report the stack trace",
                     extra={"connection": self.session.name},
                 )

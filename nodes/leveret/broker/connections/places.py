@@ -71,7 +71,6 @@ class Places:
         if now_s >= self._told_s + TELL_EVERY_S:
             self._told_s = now_s
             log.warning(
-                "too many clients are waiting to log in, so the node disconnects those that have "
-                "waited longest",
+                "too many clients are still logging in, so the node disconnects the oldest ones",
                 extra={"limit": places, "setting": "limits.unauthenticated"},
             )

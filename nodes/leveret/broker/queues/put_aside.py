@@ -58,8 +58,8 @@ class PutAside(Actor[QueueMessage]):
     async def start(self) -> None:
         """Tell everybody who waits for the queue, on all nodes that it serves."""
         log.error(
-            "quarantined a queue that keeps crashing. Clients cannot use the queue for now; the "
-            "node will restart it automatically",
+            "quarantined a queue that keeps crashing, so clients cannot use it for now. The node "
+            "will try to restart the queue later",
             extra={"reason": str(self._failure), "again_in_s": AGAIN_S, "uid": self._uid},
         )
         desk, leader = self._desk, self._log.leader

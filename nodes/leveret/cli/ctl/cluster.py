@@ -101,7 +101,7 @@ def _rebalance(
     folder = find_node(data_dir, node_name, is_any_member=True)
     if pause or resume:
         if pause and resume:
-            raise click.UsageError("use either --pause or --resume")
+            raise click.UsageError("--pause and --resume cannot be used together")
         ask_once(folder, "cluster pause_copies", object, is_paused=pause)
         if not as_json:
             say("nodes no longer move replicas" if pause else "nodes can move replicas again")
@@ -178,8 +178,8 @@ def _survive(
     if not yes:
         if told.lost_queues:
             say(
-                f"{told.name} has no replica of {told.lost_queues} queues, which will be empty."
-                " Check whether another remaining node has them.",
+                f"{told.lost_queues} queues will lose their messages, because {told.name} has no "
+                "replica of them. Check whether another remaining node has these queues.",
                 err=True,
             )
         if told.may_lose:
@@ -189,7 +189,8 @@ def _survive(
                 err=True,
             )
         click.confirm(
-            f"{lost} must never start again with the old data. Should {told.name} continue alone?",
+            f"Afterwards, you must never start {lost} with the old data again. Continue with only "
+            f"{told.name}?",
             abort=True,
             err=True,
         )
@@ -262,7 +263,7 @@ async def _until_placed(folder: Path, *, is_quiet: bool) -> None:
                 task,
                 total=total,
                 completed=total - len(moves),
-                description=f"{len(moves)} of {total} groups still have to move replicas{limit}",
+                description=f"moving the replicas of {len(moves)} of {total} Raft groups{limit}",
             )
             await trio.sleep(LOOK_EVERY_S)
 
@@ -282,8 +283,9 @@ async def _let_go_and_remove(folder: Path, node: str, *, is_quiet: bool) -> Remo
             say(f"  {leaving.name} is still needed by {said}")
         if trio.current_time() > give_up_at_s:
             raise NotDone(
-                f"could not remove {leaving.name} within {GONE_WITHIN_S:g} s. Look at `leveret "
-                f"ctl cluster status`, then try again. The node is still needed by {said}"
+                f"could not remove {leaving.name} within {GONE_WITHIN_S:g} s, because some Raft "
+                f"groups still need it ({said}). Look at `leveret ctl cluster status`, then try "
+                "again"
             )
         await trio.sleep(LOOK_EVERY_S)
     return await ask_node(folder, "cluster remove", Removed, node=node)
@@ -308,9 +310,8 @@ async def _wait_until_gone(folder: Path, removed: Removed, *, is_quiet: bool) ->
             say(f"{removed.name} has left all groups")
         return
     raise NotDone(
-        f"the removal of {removed.name} has started, but did not finish within {GONE_WITHIN_S:g} "
-        f"s. The node still has to leave these Raft groups: {' '.join(map(str, said))}. The "
-        "cluster keeps trying; see `leveret ctl cluster status`"
+        f"the removal of {removed.name} is taking longer than {GONE_WITHIN_S:g} s, and continues "
+        "in the background. To follow it, run `leveret ctl cluster status`"
     )
 
 

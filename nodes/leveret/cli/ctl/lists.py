@@ -68,7 +68,7 @@ def _list_queues(*, target: Target, vhost: str, columns: tuple[str, ...]) -> Non
     )
     listed = target.do(list_queues, vhost=vhost, counts=not COUNTS.isdisjoint(chosen))
     target.show(listed.rows, chosen)
-    target.warn_of(listed.silent, "the counts of some queues are missing in the list")
+    target.warn_of(listed.silent, "the list lacks the message counts of some queues")
 
 
 @click.command("list_connections")
@@ -95,7 +95,7 @@ def list_connections(*, target: Target, columns: tuple[str, ...]) -> None:
     if not columns and target.is_for_people:
         chosen = (*chosen, "protocol", "user_provided_name")
     target.show([client.connection for client in listed.rows], chosen)
-    target.warn_of(listed.silent, "some connections are missing in the list")
+    target.warn_of(listed.silent, "the list lacks some connections")
 
 
 @click.command("list_channels")
@@ -116,7 +116,7 @@ def list_channels(*, target: Target, columns: tuple[str, ...]) -> None:
     listed = target.do(list_clients)
     rows = [channel for client in listed.rows for channel in client.channels]
     target.show(rows, columns or ("pid", "user", "consumer_count", "messages_unacknowledged"))
-    target.warn_of(listed.silent, "some channels are missing in the list")
+    target.warn_of(listed.silent, "the list lacks some channels")
 
 
 @click.command("list_consumers")
@@ -140,7 +140,7 @@ def list_consumers(*, target: Target, vhost: str, columns: tuple[str, ...]) -> N
     rows = [consumer for consumer in consumers if consumer.vhost == vhost]
     default = ("queue_name", "channel_pid", "consumer_tag", "ack_required", "prefetch_count")
     target.show(rows, columns or default)
-    target.warn_of(listed.silent, "some consumers are missing in the list")
+    target.warn_of(listed.silent, "the list lacks some consumers")
 
 
 @click.command("close_all_connections", help=help_of(close_all_connections.help))
@@ -184,4 +184,4 @@ def _list_processors(*, target: Target, vhost: str) -> None:
     listed = target.do(list_processors, vhost=vhost)
     more = ("published", "last_error", "definition") if target.as_json else ()
     target.show(listed.rows, (*PROCESSORS, *more))
-    target.warn_of(listed.silent, "the statistics of some processors are missing in the list")
+    target.warn_of(listed.silent, "the list lacks the statistics of some message processors")

@@ -41,25 +41,23 @@ def _given(words: tuple[str, ...]) -> str:
     Raises:
         click.BadParameter: it is none.
     """
+    expected = (
+        "expected a fraction of the total memory, such as `0.4`, or a fixed size, such as "
+        "`absolute 2GiB`"
+    )
     match words:
         case ("absolute", text):
             is_absolute = True
         case (text,):
             is_absolute = False
         case _:
-            raise click.BadParameter(
-                "give a fraction of the total memory, such as 0.4. For a fixed size, write the "
-                "word `absolute` first: `absolute 2GiB`"
-            )
+            raise click.BadParameter(expected)
     try:
         watermark = WATERMARK.parse(text)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
     if (watermark.fraction is None) != is_absolute:
-        raise click.BadParameter(
-            "give either a fraction of the total memory (0 to 1), or the word `absolute` followed "
-            "by a size"
-        )
+        raise click.BadParameter(expected)
     return text
 
 

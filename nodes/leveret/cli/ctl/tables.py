@@ -122,14 +122,17 @@ def cluster_tables(status: ClusterStatus) -> None:
             Text(", ").join(map(_member, group.members)),
         )
     console.print(groups)
-    console.print("Members: -5 is five log entries behind, ? does not answer, * cannot vote yet.")
+    console.print(
+        "Marks after a member: -5 means five log entries behind, ? means no answer, * means no "
+        "vote yet."
+    )
 
 
 def _put_aside(count: int) -> str:
     return (
-        f"{count} commands in the log were skipped, because they cause an error on every node. "
-        "This is a mistake in Leveret: please report it with the files in the folder `aside` "
-        "of a node's data folder, then delete these files"
+        f"the cluster skipped {count} commands in its Raft log, because they cause an error on "
+        "every node. This is a bug in Leveret. Please report it, and attach the files from "
+        "aside/ in a node's data folder. Then delete these files"
     )
 
 

@@ -40,7 +40,7 @@ def _print(target: Target, reply: object, lines: Iterable[str]) -> None:
 def _trace(*, target: Target, value: str, vhost: str | None) -> None:
     timeline = target.do(trace, value=value, vhost=vhost)
     _print(target, timeline, _timeline(timeline, value))
-    target.warn_of(timeline.silent, "the timeline uses the copies that other nodes have")
+    target.warn_of(timeline.silent, "the timeline shows only what the other nodes have recorded")
 
 
 def _timeline(timeline: Timeline, value: str) -> Iterator[str]:
@@ -119,11 +119,10 @@ def _search_messages(
     **asked: Any,  # noqa: ANN401 - click's
 ) -> None:
     changes = (move_to is not None) + requeue + asked["delete"]
-    if changes > 1 or (changes and not queues):
-        raise click.UsageError(
-            "to change the matching messages, give a QUEUE and exactly one of these options: "
-            "--move-to, --requeue, --delete"
-        )
+    if changes > 1:
+        raise click.UsageError("use only one of the options --move-to, --requeue and --delete")
+    if changes and not queues:
+        raise click.UsageError("the argument QUEUE is missing")
     if not queues:
         listed = target.do(list_queues, vhost=asked["vhost"])
         queues = tuple(row.name for row in listed.rows if row.messages != 0)

@@ -58,7 +58,10 @@ def _summary(seen: RunSeen) -> list[str]:
         until = f" until {_time(event.due_ms)}" if event.due_ms else ""
         lines.append(f"Waiting in step {event.step}: {event.title}{until}")
     if seen.workers == 0 and seen.state in {"RUNNING", "PAUSED"}:
-        lines.append("No worker knows this workflow. Start one to continue the run.")
+        lines.append(
+            "No running worker has this workflow. Start a worker that has it, and the run will "
+            "continue."
+        )
     failed = [event for event in seen.events if event.stack]
     if seen.state != "SUCCESS" and failed:
         # A step's stack shows the cause; the run's own shows only where the step was called.

@@ -246,15 +246,15 @@ class _Session:
         while node.starts == starts and node.pid == pid and pid is not None:
             await trio.sleep(0.05)
 
-    async def _until_confirms_go_on(self, traffic: Traffic, when: str) -> None:
+    async def _until_confirms_go_on(self, traffic: Traffic, step: str) -> None:
         goal = traffic.ledger.confirmed + STEP_CONFIRMS
         with trio.move_on_after(STEP_WITHIN_S):
             while traffic.ledger.confirmed < goal:
                 await trio.sleep(0.05)
             return
         raise PromiseBroken(
-            f"the cluster confirmed fewer than {STEP_CONFIRMS} messages within {STEP_WITHIN_S:g} "
-            f"s ({when}); look at the logs in {self._plan.folder}"
+            f"the cluster confirmed fewer than {STEP_CONFIRMS} messages in {STEP_WITHIN_S:g} s "
+            f"(test step: {step}). Look at the logs in {self._plan.folder}"
         )
 
     def _rows(self) -> list[Row]:
@@ -318,7 +318,7 @@ def _leaders(watch: Watch) -> str | Text:
     if not leaderless:
         return "every group has a leader"
     if watch.is_minority:
-        text = "no group has a leader: more than half of the nodes must be up"
+        text = "no Raft group has a leader: more than half of the nodes must be running"
     else:
         text = f"groups without a leader: {' '.join(map(str, leaderless))}"
     return Text(text, style="red")

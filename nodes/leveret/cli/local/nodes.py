@@ -96,8 +96,8 @@ def prepare_folder(folder: Path, *, nodes: int, base_port: int, is_fresh: bool) 
             )
     elif any(folder.glob("node-*")):
         raise BadConfiguration(
-            f"{folder} already contains node data. `leveret cluster` did not create that data "
-            f"(the file {CLUSTER_FILE} is missing), so choose another --data-dir"
+            f"{folder} contains node data that `leveret cluster` did not create; choose another "
+            "--data-dir"
         )
     if not (folder / TOKEN_FILE).exists():
         write_private(folder / TOKEN_FILE, new_token().hex().encode() + b"\n")
@@ -165,12 +165,13 @@ def check_ports(base_port: int, nodes: int) -> None:
         number = trouble_with(address)
         if number is None:
             continue
-        purpose = ("", " for the other nodes", " for its management")[place // nodes]
+        name = f"node-{place % nodes + 1}"
+        port_kind = ("AMQP", "cluster", "management")[place // nodes]
         other = free_port(base_port, step=PORT_STEP, needs=needs)
         raise PortUnusable(
-            f"node-{place % nodes + 1} cannot use {address}{purpose}: {os.strerror(number)}. Stop "
-            "the program that listens there (perhaps RabbitMQ, or a cluster in another terminal), "
-            f"or choose other ports: leveret cluster --port {other}"
+            f"{name} cannot open its {port_kind} port {address}: {os.strerror(number)}. Stop the "
+            "program that uses the port (perhaps RabbitMQ, or another cluster), or run: "
+            f"leveret cluster --port {other}"
         )
 
 
@@ -321,8 +322,9 @@ def _start_failure(node: LocalNode, code: int) -> Failure:
     log = f"the end of {node.log}:\n{node.log_tail()}"
     if not code:  # so ends one that was removed
         return kind(
-            f"{node.name} stopped at its start. If it was removed from the cluster, run leveret"
-            f" cluster --fresh, which deletes the old data and starts a new cluster; {log}"
+            f"{node.name} exited right after it started. If it was removed from the cluster, run "
+            "`leveret cluster --fresh`. This deletes the old data and starts a new cluster; "
+            f"{log}"
         )
     return kind(f"{node.name} ended with code {code}; {log}")
 

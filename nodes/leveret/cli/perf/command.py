@@ -97,7 +97,7 @@ def perf(
     if compare is not None:
         if asked.duration is None:
             raise click.UsageError(
-                "--compare also needs the duration of the run: add an option such as --duration 60s"
+                "--compare needs a duration: add an option such as --duration 60s"
             )
         groups.append(hosts_of((compare,)))
     output = Output(

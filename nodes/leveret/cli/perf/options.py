@@ -267,9 +267,9 @@ def _check(asked: Asked) -> None:
     elif asked.size < SIZE_MIN:
         wrong = f"--size {asked.size} is too small: a message needs {SIZE_MIN} octets or more"
     elif not asked.producers and asked.queue is None:
-        wrong = "say from which queue to consume, with --queue NAME"
+        wrong = "name the queue to consume from, with --queue NAME"
     elif asked.predeclared and asked.queue is None:
-        wrong = "say which existing queue to use, with --queue NAME"
+        wrong = "name the existing queue, with --queue NAME"
     elif asked.verify and not (asked.producers and asked.consumers):
         wrong = "--verify needs both producers and consumers: use -x 1 -y 1"
     elif asked.verify and asked.consumers < asked.queue_count:

@@ -227,13 +227,13 @@ def remarks_of(summary: Summary) -> list[str]:
     remarks: list[str] = []
     if summary.broker_cpu_us is None:
         remarks.append(
-            "CPU and memory of the broker are unknown, because it runs on another machine, or as"
-            " another user"
+            "the broker's CPU and memory use are unknown, because the broker runs on another "
+            "machine or under another user account"
         )
     if summary.client_busiest >= BUSY:
         remarks.append(
-            f"a client process used {summary.client_busiest:.0%} of a core, so the clients may be"
-            " the limit, not the broker; try more --processes"
+            f"a client process used {summary.client_busiest:.0%} of a core, so the clients may be "
+            "the bottleneck; try a higher number for --processes"
         )
     return remarks
 

@@ -102,15 +102,11 @@ def _ask(
     if near and verb not in VERBS:
         raise BadConfiguration(f"there is no command {verb!r}: did you mean {near[0]!r}?")
     names = ARGUMENTS.get(verb, ())
+    usage = " ".join([verb, *map(str.upper, names)])
     if len(words) > len(names) and verb not in SEVERAL:
-        raise BadConfiguration(
-            f"there are too many arguments: the command {verb} takes "
-            f"{' '.join(names).upper() or 'no arguments'}"
-        )
+        raise BadConfiguration(f"too many arguments; the usage is: {usage}")
     if names and not words and verb not in WITHOUT:
-        raise BadConfiguration(
-            f"an argument is missing; the usage is: {verb} {' '.join(names).upper()}"
-        )
+        raise BadConfiguration(f"an argument is missing; the usage is: {usage}")
     said: dict[str, Any] = dict(zip(names, words, strict=False))
     if verb in SEVERAL:
         said = {SEVERAL[verb]: words}
@@ -123,7 +119,7 @@ def _ask(
             except ValueError:
                 raise BadConfiguration(
                     f"the argument {name.upper()} must be a number, not {said[name]!r}. The usage "
-                    f"is: {verb} {' '.join(names).upper()}"
+                    f"is: {usage}"
                 ) from None
     with in_words():
         if verb == "revoke_by_stamped_headers":

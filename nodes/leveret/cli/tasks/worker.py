@@ -419,7 +419,10 @@ def _warn(app: App, *, pool: str) -> None:
     store = store_of(app.conf.result_backend)
     if store is not None:
         if store == DJANGO_DB:
-            log.info("results are stored in the broker and in the tables of django-celery-results")
+            log.info(
+                "this worker stores each result twice: in the broker, and in the tables of "
+                "django-celery-results"
+            )
         else:
             log.info(
                 "result_backend=%s has no effect, because results are stored in the broker", store
@@ -428,8 +431,8 @@ def _warn(app: App, *, pool: str) -> None:
         log.warning("the setting %s has no effect in Leveret", name)
     if pool == "custom":
         log.warning(
-            "a custom pool has no effect in Leveret: this worker runs ordinary tasks "
-            "in threads, and async tasks in its own event loop"
+            "a custom pool has no effect in Leveret. The worker uses threads for ordinary tasks, "
+            "and an event loop for async tasks"
         )
     if POOLS[pool] == THREADS:
         for name in ("worker_max_tasks_per_child", "worker_max_memory_per_child"):

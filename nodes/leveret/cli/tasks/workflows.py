@@ -74,9 +74,9 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         say(visible(f"{name} has open runs, but this app has no workflow with that name"))
     if broken:
         raise PromiseBroken(
-            f"your workflow code is incompatible with {broken} of the {checked} unfinished runs. "
-            "If you deploy the code, these runs will pause. To avoid this, keep the old steps "
-            "with flow.version"
+            f"your new code is incompatible with {broken} of the {checked} unfinished workflow "
+            "runs, so deploying it would pause them. Use flow.version() to keep the old code for "
+            "these runs"
         )
     say(f"This code can continue all open runs: {checked} checked.")
 

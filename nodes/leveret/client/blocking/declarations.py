@@ -39,8 +39,8 @@ def _blocking(
             value: T = done.value
             return value
         raise AssertionError(
-            f"a bug in Leveret stopped {call.__name__}(): the blocking client reached an `await` "
-            "that it cannot run; please report this"
+            f"{call.__name__}() failed because of a bug in Leveret's blocking client; please "
+            "report this"
         )
 
     blocking.__module__ = __name__

@@ -113,8 +113,8 @@ class Traffic(ConnectionFace):
         if not outcome.is_done:
             if threading.current_thread() is self._thread:
                 raise Misuse(
-                    "a callback must not wait for the broker. It runs in the thread that reads "
-                    "the broker's answers, so it would wait forever"
+                    "this method waits for the broker, so it would hang inside a callback. Call "
+                    "it from another thread"
                 )
             woken = threading.Lock()
             woken.acquire()

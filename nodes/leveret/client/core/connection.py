@@ -391,7 +391,8 @@ class ConnectionCore:
                 self._restore()
             case spec.ConnectionSecure():
                 self.wire.failure = AuthenticationRefused(
-                    "the broker asks for more than user and password, which is not supported"
+                    "the broker wants more than a user name and password, and this client does "
+                    "not support that"
                 )
             case spec.ConnectionClose():
                 self._closed(method, login)
@@ -492,7 +493,7 @@ _METHOD: Final = b"\x01"
 """What every frame with a method begins with, so what a broker does."""
 _STRANGERS: Final = (
     (b"\x15\x03", "the port requires TLS: write amqps://"),
-    (b"HTTP/", "it is a port for HTTP; the port for AMQP is usually 5672"),
+    (b"HTTP/", "this is an HTTP port; the AMQP port is usually 5672"),
 )
 """What others than AMQP brokers answer to our first words."""
 

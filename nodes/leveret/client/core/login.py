@@ -105,8 +105,8 @@ class Login:
         if state in {ConnectionState.NEW, ConnectionState.GREETED}:
             return "the port may require TLS (amqps://), or may not speak AMQP 0-9-1"
         if state is ConnectionState.SECURING:
-            return f"it may refuse the user {self.user!r} or its password"
-        return f"it may refuse the virtual host {self.vhost!r}"
+            return f"perhaps it refused the user {self.user!r} or the password"
+        return f"perhaps it refused the virtual host {self.vhost!r}"
 
     @property
     def _remedy(self) -> str:
@@ -115,9 +115,7 @@ class Login:
             return "Check that the user in the certificate (certfile=…) exists at the broker."
         text = f"Check user name {self.user!r} and its password."
         if self.user == "guest":
-            text += (
-                " Brokers accept guest only from their own machine: elsewhere, use another user."
-            )
+            text += " The user 'guest' can log in only from the broker's machine; use another user."
         return text
 
     def tune_ok(self, tune: spec.ConnectionTune) -> spec.ConnectionTuneOk:

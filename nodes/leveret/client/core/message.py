@@ -90,6 +90,6 @@ class BaseMessage(Delivery):
 
     def _settled(self) -> AlreadySettled:
         return AlreadySettled(
-            "this message is settled: it was acknowledged or rejected before, or it was delivered "
-            "with no_ack, which needs no acknowledgement"
+            "this message needs no acknowledgement: it was already acknowledged or rejected, or "
+            "it was delivered with no_ack"
         )

@@ -52,42 +52,41 @@ MANAGEMENT_PORT = 15672
 
 @dataclass(frozen=True, kw_only=True)
 class NodeSection:
-    """The node, its data folder and its cluster."""
+    """These settings describe the node, its data folder and its cluster."""
 
     id: int = INTEGER(
         1,
-        "Permanent number of this node in its cluster. No other node ever gets this number.",
+        "This is the node's permanent number in its cluster. No other node ever gets it.",
         within=(1, 65535),
     )
-    name: str = NAME("node-1", "Name of this node in logs and lists.", default_text="node-ID")
+    name: str = NAME("node-1", "This is the node's display name.", default_text="node-ID")
     data_dir: Path = FOLDER(
         Path(".leveret/node-1"),
-        "Folder for everything that must survive a restart. Only one node can use a data folder at"
-        " a time. To copy the data of a running node, use `leveret ctl backup`; don't copy the"
-        " folder.",
+        "This folder holds everything that must survive a restart. Only one node can use a data"
+        " folder at a time. To copy the data of a running node, use `leveret ctl backup`; don't"
+        " copy the folder.",
         default_text=".leveret/NAME in the current folder",
     )
     host: str = TEXT(
         "",
-        "Name of the machine. If several nodes share a machine, give them the same `host`. The"
-        " cluster then tries to put the replicas of a queue on different machines.",
+        "This is the machine's name. If several nodes share a machine, give them the same `host`."
+        " The cluster then tries to put the replicas of a queue on different machines.",
         default_text="none; with several `node.processes`, the name of the first process",
     )
     zone: str = TEXT(
         "",
-        "Name of the node's location, such as a room or a data centre. A whole zone can fail at"
+        "This is the node's location, such as a room or a data centre. A whole zone can fail at"
         " once, so the cluster tries to put the replicas of a queue in different zones.",
     )
     cluster_name: str = NAME(
         "leveret",
-        "Name of the cluster, as clients see it. Two nodes connect to each other only if they have"
+        "Clients see the cluster under this name. Two nodes connect to each other only if they have"
         " the same cluster name.",
     )
     cluster: tuple[Member, ...] = MEMBERS(
         (),
-        "For a cluster with fixed members, list all members here, including this node. The list"
-        " must be the same on all nodes. If you set neither `cluster` nor `join`, the node runs"
-        " alone.",
+        "For a cluster with fixed members, list them all here, including this node. The list must"
+        " be the same on all nodes. Without `cluster` or `join`, the node runs alone.",
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
@@ -96,52 +95,51 @@ class NodeSection:
     )
     token: bytes = TOKEN(
         b"",
-        "Secret that all nodes of a cluster share. It must have at least 32 hexadecimal digits.",
+        "All nodes of a cluster share this secret. It must have at least 32 hexadecimal digits.",
         secret=True,
     )
     token_file: Path | None = FILE(
         None,
-        "File that contains the value for `token`. The node refuses the file if anyone but its"
-        " owner can read it. If `token` is set, the node ignores the file.",
+        "This file contains the value for `token`. The file must be readable only by its owner, or"
+        " the node refuses it. If `token` is set, the node ignores the file.",
     )
     definitions: Path | None = FILE(
         None,
-        "JSON file with definitions in RabbitMQ's format: users, virtual hosts, permissions,"
+        "This JSON file has definitions in RabbitMQ's format: users, virtual hosts, permissions,"
         " exchanges, queues and bindings. The node imports this file at each start. The import"
         " deletes nothing, but overwrites the users, permissions and policies that the file lists."
         " Only one node of a cluster needs the file.",
     )
     anonymous_user: str = TEXT(
         "guest",
-        "MQTT, STOMP, AMQP 1.0 and stream clients that send no credentials are logged in as this"
-        " user. To allow such clients from other machines, choose a user other than `guest`. If"
-        " the setting is empty, all clients need credentials.",
+        "If a client sends no credentials, the node logs it in as this user. This applies to MQTT,"
+        " STOMP, AMQP 1.0 and the stream protocol. To allow anonymous clients from other machines,"
+        " choose a user other than `guest`. If the setting is empty, all clients need credentials.",
     )
     password_hash: str = TEXT(
         "scrypt",
-        "How new passwords are hashed. `scrypt` is much safer if somebody steals the data folder or"
-        " an export. Choose `rabbitmq` (salted SHA-256) if you want to move users to RabbitMQ with"
-        " their passwords. The value must be the same on all nodes.",
+        "This setting chooses how new passwords are hashed. `scrypt` is much safer if somebody"
+        " steals the data folder or an export. Choose `rabbitmq` (salted SHA-256) if you want to"
+        " move users to RabbitMQ with their passwords. The value must be the same on all nodes.",
         choices=("scrypt", "rabbitmq"),
     )
     processes: int = PROCESSES(
         1,
-        "Number of processes that the node runs. The processes share the node's ports. Each"
-        " process is a member of the cluster and has its own data. Before you lower the number,"
-        " remove the extra processes from the cluster. Otherwise, the node refuses to start, and"
-        " tells you what to do. `auto` starts one process per CPU, but never fewer processes than"
-        " the node had before the restart. Each process gets an equal share of the"
-        " following limits: `node.memory_watermark`, `limits.connections`,"
-        " `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
+        "This is the number of processes that the node runs. They share the node's ports. Each"
+        " process is a cluster member with its own data. Before you lower the number, remove the"
+        " extra processes from the cluster. Otherwise, the node refuses to start, and tells you"
+        " what to do. `auto` starts one process per CPU. If the node already has more processes,"
+        " `auto` keeps them all. Each process gets an equal share of `node.memory_watermark`,"
+        " `limits.connections`, `limits.unauthenticated` and `limits.in_flight_bytes_total`.",
         within=(None, PROCESSES_MAX),
     )
     memory_watermark: Watermark = WATERMARK(
         Watermark(fraction=0.6),
-        "Resident memory that this node may use. Give a size, or a fraction such as 0.6 or `60%`."
-        " A fraction refers to the machine's memory. In a container, a fraction refers to the"
-        " container's memory limit (cgroup). This setting works only on Linux.",
-        at_limit="When the node reaches the watermark, publishers on all nodes are blocked."
-        " Consumers keep running.",
+        "This setting limits the node's resident memory. Give a size, or a fraction such as 0.6 or"
+        " `60%`. A fraction refers to the machine's memory. In a container, a fraction refers to"
+        " the container's memory limit (cgroup). This setting works only on Linux.",
+        at_limit="When the node reaches the limit, publishers on all nodes are blocked. Consumers"
+        " keep running.",
     )
     park_dead_letters: bool = BOOLEAN(
         False,
@@ -152,13 +150,13 @@ class NodeSection:
     )
     lost_after_s: float = SECONDS(
         5.0,
-        "How long another node may be unreachable before this node treats it as lost.",
+        "If another node is unreachable for this long, this node treats it as lost.",
         within=(0.1, 86400),
         at_limit="The lost node's transient queues are deleted, and their consumers are cancelled.",
     )
     stop_timeout_s: float = SECONDS(
         8.0,
-        "Time limit for shutting down after SIGTERM or Ctrl-C.",
+        "The node has this much time to shut down after SIGTERM or Ctrl-C.",
         within=(0.1, 600),
         at_limit="When the time is up, the process ends immediately with code 70. Confirmed"
         " messages are safe, because they are already on disk.",
@@ -167,26 +165,26 @@ class NodeSection:
 
 @dataclass(frozen=True, kw_only=True)
 class AmqpSection:
-    """The ports for AMQP clients, and the values that the node negotiates with these clients."""
+    """This section sets the AMQP ports, and the values that the node negotiates with clients."""
 
     listen: tuple[Address, ...] = ADDRESSES(
         (Address("127.0.0.1", AMQP_PORT),),
-        "Addresses for AMQP without TLS. `0.0.0.0:5672` means all IPv4 addresses of the machine.",
+        "The node listens here for AMQP without TLS. `0.0.0.0:5672` means all IPv4 interfaces.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for AMQP with TLS, usually port 5671."
+        (), "The node listens here for AMQP with TLS. The usual port is 5671."
     )
     tls_certificate: Path | None = FILE(
-        None, "PEM file with the certificate chain that the node presents to clients."
+        None, "This PEM file holds the certificate chain that the node presents to clients."
     )
-    tls_key: Path | None = FILE(None, "PEM file with the key of `tls_certificate`.")
+    tls_key: Path | None = FILE(None, "This PEM file holds the key of `tls_certificate`.")
     tls_ca: Path | None = FILE(
-        None, "PEM file with the certificate authorities that may sign client certificates."
+        None, "This PEM file holds the certificate authorities that may sign client certificates."
     )
     tls_verify: str = TEXT(
         "none",
-        "Says whether clients need a certificate. The node accepts a certificate only if it is"
-        " signed by an authority from the file `tls_ca`.",
+        "This setting says whether clients need a certificate. The node accepts a certificate only"
+        " if it is signed by an authority from the file `tls_ca`.",
         choices=("none", "optional", "required"),
     )
     tls_login_from: str = TEXT(
@@ -199,7 +197,8 @@ class AmqpSection:
     )
     tls_login_san_type: str = TEXT(
         "dns",
-        "Type of alternative name to use if `tls_login_from` is `subject_alternative_name`.",
+        "If `tls_login_from` is `subject_alternative_name`, this setting chooses which type of name"
+        " in the certificate becomes the user name.",
         choices=("dns", "email", "uri"),
     )
     tls_login_san_index: int = INTEGER(
@@ -217,59 +216,59 @@ class AmqpSection:
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Like `advertise`, but for connections with TLS. The node's certificate must contain the"
-        " host names of these addresses.",
+        "The node tells clients to use these addresses for connections with TLS. Each host name"
+        " must appear in the node's certificate.",
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     heartbeat_s: int = WHOLE_SECONDS(
         60,
-        "The heartbeat interval that the node proposes to clients. If a client is silent for two"
+        "The node proposes this heartbeat interval to clients. If a client is silent for two"
         " intervals, the node closes the connection. Unacknowledged messages then return to their"
         " queues. A value of 0 turns heartbeats off.",
         within=(0, 65535),
     )
     frame_max: int = SIZE(
         128 * KIB,
-        "Largest frame size that the node proposes to clients.",
+        "The node proposes this maximum frame size to clients.",
         within=(4096, 16 * MIB),
         at_limit="If a frame is larger, the node closes the connection (501 FRAME_ERROR).",
     )
     channel_max: int = INTEGER(
         2047,
-        "Number of channels that a connection can have open at the same time.",
+        "A connection can have this many channels open at the same time.",
         within=(1, 65535),
         at_limit="If a client opens more, the node closes the connection (530 NOT_ALLOWED).",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
-        "Time limit for a client's login, measured from the moment when the client connects.",
+        "After connecting, a client has this much time to log in.",
         within=(0.1, 600),
         at_limit="When the time is up, the node closes the connection.",
     )
     tls_handshake_timeout_s: float = SECONDS(
         5.0,
-        "Time limit for the TLS handshake.",
+        "This is the time limit for the TLS handshake.",
         within=(0.1, 600),
         at_limit="When the time is up, the node closes the connection.",
     )
     max_message_size_bytes: int = SIZE(
         128 * MIB,
-        "Largest message body that the node accepts.",
+        "The node accepts message bodies up to this size.",
         within=(1, 128 * MIB),
         at_limit="If a body is larger, the node closes the channel (406 PRECONDITION_FAILED).",
     )
     backlog: int = INTEGER(
         1024,
-        "Maximum number of new connections that can wait for the node to accept them.",
+        "At most this many new connections can wait for the node to accept them.",
         within=(1, 65535),
-        at_limit="Further connections wait or are refused, depending on the system.",
+        at_limit="Beyond that, the operating system delays or refuses connection attempts.",
     )
     server_product: str = TEXT(
         "RabbitMQ",
-        "The node introduces itself to clients by this name, in the server property `product`."
-        " Some libraries depend on this name. For example, Celery sets its prefetch limit"
-        " differently for RabbitMQ. To detect Leveret, check for the server property `broker`,"
-        " whose value is always `Leveret`.",
+        "The node introduces itself to clients by this name, in the server property `product`. Some"
+        " libraries depend on this name. For example, Celery checks it to decide how to set the"
+        " prefetch limit. To detect Leveret, check for the server property `broker`, whose value is"
+        " always `Leveret`.",
     )
     server_version: str = TEXT(
         "3.13.7",
@@ -279,22 +278,24 @@ class AmqpSection:
 
 @dataclass(frozen=True, kw_only=True)
 class MqttSection:
-    """The ports for MQTT clients. If you set no address, the node opens no port for MQTT."""
+    """These settings are for MQTT. If you set no address, the node opens no MQTT port."""
 
     listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for MQTT without TLS, usually port 1883."
+        (), "The node listens here for MQTT without TLS. The usual port is 1883."
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for MQTT with TLS, usually port 8883. MQTT shares AMQP's TLS certificates."
+        (),
+        "The node listens here for MQTT with TLS, using AMQP's certificate. Port 8883 is common.",
     )
     websocket: bool = BOOLEAN(
         False,
-        "Also accept MQTT over WebSocket, at the path `/ws` on the ports of the management page.",
+        "If true, the node also accepts MQTT over WebSocket, at `/ws` on the management ports.",
     )
     session_expiry_max_s: int = WHOLE_SECONDS(
         86400,
-        "The node keeps an MQTT session for this long after the client disconnects. Use the same"
-        " value on all nodes. Only MQTT 5 clients can ask for a shorter time.",
+        "The node keeps an MQTT session for this long after the client disconnects. An MQTT 5"
+        " client can ask for a shorter time, but older ones can't. Use the same value on all"
+        " nodes.",
         within=(1, 31_536_000),
         at_limit="When the time is up, the session is deleted with its messages and subscriptions.",
     )
@@ -302,46 +303,46 @@ class MqttSection:
 
 @dataclass(frozen=True, kw_only=True)
 class StompSection:
-    """The ports for STOMP clients. If you set no address, the node opens no port for STOMP."""
+    """These settings are for STOMP. If you set no address, the node opens no STOMP port."""
 
     listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for STOMP without TLS, usually port 61613."
+        (), "The node listens here for STOMP without TLS. The usual port is 61613."
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for STOMP with TLS, usually port 61614. STOMP shares AMQP's TLS certificates.",
+        "The node listens here for STOMP with TLS, using AMQP's certificate. Port 61614 is common.",
     )
     websocket: bool = BOOLEAN(
         False,
-        "Also accept STOMP over WebSocket, at the path `/ws` on the ports of the management page.",
+        "If true, the node also accepts STOMP over WebSocket, at `/ws` on the management ports.",
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class StreamSection:
-    """The ports for the stream protocol. If you set no address, this protocol is off."""
+    """These settings are for the stream protocol. If you set no address, this protocol is off."""
 
     listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol without TLS, usually port 5552. If you run several"
-        " processes (`node.processes`), each gets its own port: 5552, 5553, and so on.",
+        "The node listens here for stream clients without TLS. The usual port is 5552. If you run"
+        " several processes (`node.processes`), each gets its own port: 5552, 5553, and so on.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses for the stream protocol with TLS, usually port 5551. This protocol shares"
-        " AMQP's TLS certificates. If you run several processes (`node.processes`), each gets its"
-        " own port. These ports count down (5551, 5550, and so on), so that they don't collide"
-        " with the ports in `listen`.",
+        "The node listens here for stream clients with TLS, using AMQP's certificate. The usual"
+        " port is 5551. If you run several processes (`node.processes`), each gets its own port:"
+        " 5551, 5550, and so on. The numbers go down because the non-TLS ports go up from 5552.",
     )
     advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Address that the node announces to stream clients. Set this address if the node runs in a"
+        "The node announces this address to stream clients. Set this address if the node runs in a"
         " container or behind a load balancer. Each node needs its own address.",
         default_text="`listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
     tls_advertise: tuple[Address, ...] = ADDRESSES(
         (),
-        "Like `advertise`, but with TLS. The node's certificate must contain the announced host.",
+        "The node announces this address to stream clients that use TLS. The node's certificate"
+        " must contain the host name of this address.",
         default_text="`tls_listen`; if its host is `0.0.0.0`, the host of `peers.listen`",
     )
 
@@ -369,88 +370,86 @@ class ProcessorsSection:
 
     web_hosts: tuple[Listed, ...] = HOSTS(
         (),
-        "Hosts that processors can send web requests to. You can list host names, patterns such as"
-        " `*.example.com`, IP addresses and networks. The default ports are 80 and 443."
-        " If a listed name resolves to a private IP address, the node blocks the request"
-        " unless you also list that address. A processor that needs an unlisted host pauses until"
-        " you add the host. The list must be the same on all nodes.",
+        "Processors can send web requests only to these hosts. You can list host names, IP"
+        " addresses, networks, and patterns such as `*.example.com`. An entry without a port allows"
+        " ports 80 and 443. If a listed name resolves to a private IP address, the node blocks the"
+        " request unless you also list that address. A processor that needs an unlisted host pauses"
+        " until you add the host. The list must be the same on all nodes.",
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class ManagementSection:
-    """The ports for the management page, RabbitMQ's HTTP API and metrics."""
+    """This section sets the ports for the management page, RabbitMQ's HTTP API and metrics."""
 
     listen: tuple[Address, ...] = ADDRESSES(
         (Address("127.0.0.1", MANAGEMENT_PORT),),
-        "Addresses for HTTP. HTTP sends passwords unencrypted, so use `tls_listen` if you need"
-        " access from other machines. If both `listen` and `tls_listen` are empty, the management"
-        " page is off.",
+        "The node listens here for HTTP. HTTP sends passwords unencrypted, so use `tls_listen` if"
+        " you need access from other machines. If both `listen` and `tls_listen` are empty, the"
+        " management page is off.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "Addresses for HTTPS, usually port 15671. HTTPS shares AMQP's TLS certificate and key."
+        (), "The node listens here for HTTPS, using AMQP's certificate. The usual port is 15671."
     )
     metrics_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Addresses that serve only metrics, without a login. RabbitMQ uses port 15692 for metrics."
-        " The addresses in `listen` also serve the metrics, but require a login.",
+        "Here, the node serves only metrics, without a login. RabbitMQ uses port 15692 for metrics."
+        " You can also get the metrics at the addresses in `listen`, but only with a login.",
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeersSection:
-    """The port for the other nodes of the cluster."""
+    """These settings control the connections between the nodes of a cluster."""
 
     listen: Address = ADDRESS(
         Address("127.0.0.1", PEER_PORT),
-        "Address for connections from the other nodes of the cluster. A node that runs alone keeps"
-        " this port closed by default. To let other nodes join, set the address explicitly. Nodes"
-        " on different machines must use TLS. If they join with a token, Leveret creates the"
+        "The other nodes of the cluster connect to this address. A node that runs alone keeps this"
+        " port closed by default. To let other nodes join, set the address explicitly. Nodes on"
+        " different machines must use TLS. If they join with a token, Leveret creates the"
         " certificates. Otherwise, set `tls_ca`, `tls_certificate` and `tls_key`.",
         default_text="this node's address in `node.cluster`, or `127.0.0.1:25672` if"
         " `node.cluster` is empty",
     )
     tls_ca: Path | None = FILE(
         None,
-        "PEM file with the cluster's certificate authority. Use this authority only for the"
+        "This PEM file holds the cluster's certificate authority. Use this authority only for the"
         " certificates of the nodes.",
     )
-    tls_certificate: Path | None = FILE(None, "PEM file with this node's certificate.")
-    tls_key: Path | None = FILE(None, "PEM file with this node's key.")
+    tls_certificate: Path | None = FILE(None, "This PEM file holds the node's certificate.")
+    tls_key: Path | None = FILE(None, "This PEM file holds the node's key.")
 
 
 @dataclass(frozen=True, kw_only=True)
 class StorageSection:
-    """How the node stores data on disk."""
+    """These settings control how the node stores data on disk."""
 
     segment_bytes: int = SIZE(
         64 * MIB,
-        "Size of each data file. The node frees disk space by deleting a whole file, never a part"
-        " of one.",
+        "Each data file has this size. The node frees disk space only by deleting whole files.",
         within=(64 * KIB, GIB),
         at_limit="When a file is full, the node starts the next one.",
     )
     cache_bytes: int = SIZE(
         64 * MIB,
-        "Size of the cache for the bodies of recent messages. The node delivers cached bodies"
+        "A cache of this size holds the bodies of recent messages. The node delivers cached bodies"
         " without reading from disk.",
         within=(MIB, 64 * GIB),
         at_limit="Older bodies are read from disk when they are delivered.",
     )
     disk_free_limit_bytes: int = SIZE(
         50_000_000,
-        "Disk space that must stay free.",
+        "This much disk space must stay free.",
         within=(0, None),
         at_limit="If less is free, publishers on all nodes are blocked. Consumers keep running.",
     )
     reserve_bytes: int = SIZE(
         64 * MIB,
-        "Disk space that the node sets aside as a reserve (0 for none). When the disk is full, the"
-        " node uses the reserve to store acknowledgements, so consumers can still empty the"
+        "The node sets this much disk space aside as a reserve (0 for none). When the disk is full,"
+        " the node uses the reserve to store acknowledgements, so consumers can still empty the"
         " queues. The reserve also stores messages that were already on their way to the node.",
         within=(0, GIB),
-        at_limit="Once the reserve is used up, the node stores nothing until the disk has space"
-        " again.",
+        at_limit="Once the reserve is used up, the node stores nothing until space is freed.",
     )
     durability: str = TEXT(
         "synced",
@@ -461,29 +460,29 @@ class StorageSection:
     )
     sync_method: str = TEXT(
         "auto",
-        "How the node flushes data to disk. `kernel` uses Linux's asynchronous I/O, and `thread`"
-        " uses a background thread. `auto` picks the best available method.",
+        "This setting chooses how data is flushed to disk. `kernel` uses Linux's asynchronous I/O,"
+        " and `thread` uses a background thread. `auto` picks the best available method.",
         choices=("auto", "kernel", "thread"),
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConsensusSection:
-    """How queues are replicated. Several queues share one replicated log, called a Raft group."""
+    """These settings control replication. Queues are replicated in sets, called Raft groups."""
 
     shards: int = INTEGER(
         8,
-        "Number of Raft groups that store the durable queues. To add groups, raise this value on"
-        " one node after another. Once all nodes have the higher value, new queues can use the"
+        "Durable queues are spread over this many Raft groups. To add groups, raise this value on"
+        " all nodes, one at a time. Once all nodes have the higher value, new queues can use the"
         " added groups.",
         within=(1, 64),
     )
     copies: int = INTEGER(
         3,
-        "Number of replicas of each queue, at most one per node. Use the same number on all nodes."
-        " Definitions, such as users and exchanges, are stored on every node. To change a"
-        " definition, the cluster holds a vote. In clusters of up to four nodes, `copies` is also"
-        " the number of voters. Larger clusters have five voters, or more if `copies` is higher.",
+        "Each queue has this many replicas, at most one per node. Use the same number on all nodes."
+        " The setting has a second purpose: it says how many nodes vote on changes to users,"
+        " exchanges and other definitions. But if the cluster has five or more nodes, at least five"
+        " of them vote, even if `copies` is lower.",
         within=(1, 7),
     )
     replace_after_s: float = SECONDS(
@@ -494,33 +493,32 @@ class ConsensusSection:
     )
     move_bytes_per_s: int = SIZE(
         32 * MIB,
-        "A node sends at most this many bytes per second to build new replicas on other nodes. A"
-        " value of 0 means no limit. The limit doesn't apply to newly published messages, or to a"
-        " node that catches up after a restart.",
+        "This setting limits how many bytes per second a node sends to build new replicas on other"
+        " nodes. It doesn't slow down new messages. Nor does it apply when a restarted node catches"
+        " up. A value of 0 means no limit.",
         within=(0, None),
-        at_limit="A lower value leaves more capacity for clients, but new replicas take longer to"
-        " build.",
+        at_limit="A lower value leaves more capacity for clients, but slows down the copying.",
     )
     heartbeat_s: float = SECONDS(
         0.1,
-        "Time between heartbeats. The leader of a Raft group sends them to show that it is still"
+        "The leader of a Raft group sends heartbeats at this interval, to show that it is still"
         " alive. The value must be less than half of `election_timeout_min_s`.",
         within=(0.01, 10),
     )
     election_timeout_min_s: float = SECONDS(
         0.5,
-        "The shortest time that a node waits for a missing leader before starting an election. The"
+        "A node waits at least this long for a missing leader before starting an election. The"
         " actual time is random, between this value and `election_timeout_max_s`.",
         within=(0.05, 60),
     )
     election_timeout_max_s: float = SECONDS(
         1.0,
-        "The longest time that a node waits for a missing leader before starting an election.",
+        "A node waits at most this long for a missing leader before starting an election.",
         within=(0.05, 120),
     )
     quorum_timeout_s: float = SECONDS(
         1.0,
-        "How long a leader waits for a majority of its Raft group to answer.",
+        "A leader waits this long for a majority of its Raft group to answer.",
         within=(0.05, 120),
         at_limit="When the time is up, the leader steps down. Publishers get no confirms until a"
         " majority is back.",
@@ -541,93 +539,94 @@ class ConsensusSection:
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsSection:
-    """Limits that keep clients from overloading the node."""
+    """These limits keep clients from overloading the node."""
 
     connections: int = INTEGER(
         10_000,
-        "Maximum number of client connections. Each connection needs a file descriptor, so the"
-        " system's limit on open files also applies.",
+        "The node accepts at most this many client connections. Each connection needs a file"
+        " descriptor, so the system's limit on open files also applies.",
         within=(1, 1_000_000),
-        at_limit="At the limit, the node closes each new connection immediately, and logs a"
-        " warning.",
+        at_limit="At the limit, the node closes each new connection at once, and logs a warning.",
     )
     unauthenticated: int = INTEGER(
         1_000,
-        "Maximum number of connections that haven't logged in yet, on all client ports together.",
+        "This setting limits the number of connections that haven't logged in yet, on all client"
+        " ports together.",
         within=(1, 1_000_000),
         at_limit="At the limit, the node closes the oldest of these connections to make room for a"
         " new one. Clients that have logged in aren't affected.",
     )
     refused_login_delay_s: float = SECONDS(
         1.0,
-        "How long the node waits before it refuses a wrong login. The delay makes guessing"
+        "The node waits this long before it refuses a wrong login. The delay makes guessing"
         " passwords slow, and hides whether the user exists.",
         within=(0, 60),
     )
     in_flight_bytes: int = SIZE(
         8 * MIB,
-        "Limits how much data one connection may have in flight. A published message is in flight"
-        " until the cluster has stored it.",
+        "This setting limits how much data one connection may have in flight. A published message"
+        " is in flight until the cluster has stored it.",
         within=(64 * KIB, GIB),
         at_limit="At the limit, the node stops reading from the connection until some of the"
-        " messages are stored. Nothing is lost. A connection's uncommitted transactions are"
-        " counted separately. If their total size exceeds the limit, the node closes the channel"
-        " that tries to publish more.",
+        " messages are stored. Nothing is lost. A separate limit of the same size applies to all"
+        " open transactions of a connection together. If a transaction goes over that limit, the"
+        " node closes the transaction's channel.",
     )
     consumer_timeout_s: float = SECONDS(
         0.0,
-        "How long a consumer may take to acknowledge a message. A value of 0 means no limit. To"
-        " override this value, use a policy, or set the argument `x-consumer-timeout` on a consumer"
-        " or queue.",
+        "This is the time limit for a consumer to acknowledge a message. A value of 0 means no"
+        " limit. To override this value, set the argument `x-consumer-timeout` on a consumer or"
+        " queue. You can also use a policy.",
         within=(0, 1e6),
         at_limit="If a consumer doesn't acknowledge a message in time, the node cancels the"
         " consumer. The message returns to its queue.",
     )
     in_flight_bytes_total: int = SIZE(
         256 * MIB,
-        "Like `in_flight_bytes`, but for all connections of this node together.",
+        "This setting works like `in_flight_bytes`, but for all connections of the node together.",
         within=(MIB, 64 * GIB),
-        at_limit="At the limit, the node stops reading from publishers until a quarter of this"
-        " space is free again. Consumers keep running. A second limit of the same size applies to"
-        " messages that have only partly arrived. At that limit, the node reads the rest of these"
-        " messages one message at a time.",
+        at_limit="At the limit, the node stops reading from publishers until the total falls to 75"
+        " % of the limit. Consumers keep running. Partly received messages have a separate limit of"
+        " the same size. When they reach it, the node reads only one of these messages at a time.",
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class TracingSection:
-    """How the node records what happens to individual messages."""
+    """These settings control how the node records what happens to individual messages."""
 
     memory_bytes: int = SIZE(
         16 * MIB,
-        "The node records what happens to tasks, dead letters and traced messages. This setting"
-        " limits the memory for these events; 0 turns recording off. In a cluster, this memory"
-        " also holds a backup of another node's events, in case that node fails.",
+        "This setting limits the memory for recorded events. An event says what happened to a task,"
+        " a dead letter or a traced message. A value of 0 turns recording off. In a cluster, each"
+        " node also backs up the events of another node. The backup counts towards the limit.",
         within=(0, 4 * GIB),
         at_limit="When the memory is full, the oldest events are dropped.",
     )
     otlp_url: str = URL(
         "",
-        "URL of an OpenTelemetry collector, for example `http://127.0.0.1:4318`. The node sends"
-        " its spans to this URL with OTLP over HTTP. The node creates spans only for messages"
-        " whose `traceparent` header has the flag `sampled`.",
+        "Set this to the URL of an OpenTelemetry collector, for example `http://127.0.0.1:4318`."
+        " The node sends its spans to this URL with OTLP over HTTP. The node creates spans only for"
+        " messages whose `traceparent` header has the flag `sampled`.",
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class LoggingSection:
-    """The node's log, on standard error."""
+    """These settings control the node's log. The node writes its log to stderr."""
 
     level: str = TEXT(
-        "info", "Lowest level that is logged.", choices=("debug", "info", "warning", "error")
+        "info",
+        "The node logs only events that are at least as severe as this level.",
+        choices=("debug", "info", "warning", "error"),
     )
     format: str = TEXT(
         "text",
-        "How the log shows an event: as a readable line (`text`) or a JSON object (`json`).",
+        "The log shows each event as a readable line (`text`) or a JSON object (`json`).",
         choices=("text", "json"),
     )
     color: bool = BOOLEAN(
-        True, "Use colours on a terminal, unless the environment variable NO_COLOR is set."
+        True, "If true, the log uses colours on a terminal, unless the variable NO_COLOR is set."
     )
 
 

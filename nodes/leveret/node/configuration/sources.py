@@ -300,7 +300,8 @@ def _check_relations(config: NodeConfig) -> list[Problem]:
     _check_times(config, wrong)
     if 0 < config.consensus.move_bytes_per_s < MOVE_BYTES_MIN:
         advice = (
-            "this is too slow to move replicas; add a unit, such as 32MiB, or use 0 for no limit"
+            "this rate is too low, in bytes per second; add a unit, such as 32MiB, or use 0 for "
+            "no limit"
         )
         wrong("consensus.move_bytes_per_s", advice)
     return problems
@@ -335,8 +336,8 @@ def _check_processes(config: NodeConfig, wrong: Callable[[str, str], None]) -> N
     if config.node.cluster:
         wrong(
             "node.processes",
-            "each fixed member in node.cluster is a single process; use 1, or remove node.cluster"
-            " and let other nodes join with --join",
+            "a node that is listed in node.cluster can run only one process; set node.processes "
+            "to 1, or remove node.cluster and let other nodes join with --join",
         )
     for name, described in SETTINGS.items():
         value = config.value(name)
@@ -366,10 +367,13 @@ def _check_tls(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
             if any(is_any(address.host) or not address.port for address in announced):
                 wrong(
                     f"{section}.{key}",
-                    "this is announced to clients; give a host and port that they can connect to",
+                    "clients are told to use this address; give a host and port that they can "
+                    "connect to",
                 )
         if len(getattr(config.stream, key)) > 1:
-            wrong(f"stream.{key}", "the stream protocol has room for only one address; give one")
+            wrong(
+                f"stream.{key}", "the stream protocol supports only one address; remove the others"
+            )
     if not (amqp.listen or amqp.tls_listen):
         wrong("amqp.listen", "clients need a port; give an address here or in amqp.tls_listen")
     for_clients = [f"{section}.tls_listen" for section in ("amqp", "mqtt", "stomp", "stream")]

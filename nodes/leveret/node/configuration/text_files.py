@@ -33,7 +33,7 @@ def problem_with(octets: bytes) -> str | None:
         return "the file begins with a byte order mark; save it without one"
     if b"BEGIN ENCRYPTED PRIVATE KEY" in octets or b"4,ENCRYPTED" in octets:
         return (
-            "the key has a pass phrase, for which a node cannot ask; write the key without:"
-            " openssl pkey -in FILE -out NEW"
+            "the key is protected by a pass phrase, which a node cannot ask for; remove the pass "
+            "phrase with: openssl pkey -in FILE -out NEW"
         )
     return None

@@ -133,7 +133,10 @@ def _size(raw: object) -> int:
     if unit not in _SIZES:
         raise ValueError(expected)
     if not unit and isinstance(number, float) and number < 1024:
-        raise ValueError(f"{expected}; a size in bytes must be a whole number")
+        raise ValueError(
+            "a size without a unit must be a whole number of bytes. Did you mean to add a unit, "
+            'as in "1.5GiB"?'
+        )
     size = number * _SIZES[unit]
     if size != int(size):
         raise ValueError(expected)
@@ -156,9 +159,7 @@ def _watermark(raw: object) -> Watermark:
     if not unit and number <= 1:
         return Watermark(fraction=float(number))
     if not unit and number < _LEAST_WATERMARK:
-        raise ValueError(
-            f"{number:g} bytes is too little memory for a node. The unit may be missing; {expected}"
-        )
+        raise ValueError(f"{number:g} bytes is too little memory for a node; {expected}")
     try:
         return Watermark(size_bytes=_size(raw))
     except ValueError:
@@ -214,9 +215,7 @@ def parse_address(text: str) -> Address:
         host = host[1:-1]
     elif ":" in host:
         if "//" in host:
-            raise ValueError(
-                'expected an address and a port without "//", such as "127.0.0.1:5672"'
-            )
+            raise ValueError('expected an address and a port, such as "127.0.0.1:5672", not a URL')
         raise ValueError(f'"{text}" needs brackets around its IPv6 address: "[::1]:5672"')
     if not (colon and host and re.fullmatch(r"[0-9]{1,5}", port) and int(port) < 65536):
         raise ValueError('expected an address and a port, such as "127.0.0.1:5672"')
@@ -260,9 +259,11 @@ def _member(text: str) -> Member:
 def _members(raw: object) -> tuple[Member, ...]:
     members = tuple(_member(word) for word in _words(raw))
     if len({member.id for member in members}) < len(members):
-        raise ValueError("two members have the same id; each needs its own")
+        raise ValueError("two cluster members have the same id; give each node its own id")
     if len({member.address for member in members}) < len(members):
-        raise ValueError("two members have the same address; each needs its own")
+        raise ValueError(
+            "two cluster members have the same address; give each node its own address"
+        )
     return members
 
 

@@ -132,8 +132,8 @@ def _placed(parts: Mapping[str, Any], vhost: str | None, name: str) -> dict[str,
     others = sorted(parts.keys() - ABOUT_THE_FILE - ABOUT_THE_VHOST - set(OF_ONE_VHOST))
     if others:
         raise DefinitionsError(
-            f"{name} is not an export of a single virtual host, because it also contains "
-            f"{', '.join(others)}; import it without --vhost"
+            f"{name} is an export of a whole cluster, so import it without --vhost. It contains: "
+            f"{', '.join(others)}"
         )
     place = parts["original_vhost_name"] if vhost is None else vhost
     lists = {part: parts[part] for part in OF_ONE_VHOST if part in parts}

@@ -65,7 +65,7 @@ async def submit_all(
     for place in unknown:
         replies.insert(place, UNKNOWN)
     if len(replies) < len(commands):
-        raise CatalogTimeout(f"the cluster's catalog did not answer within {within_s} s")
+        raise CatalogTimeout(f"the cluster did not answer within {within_s} s")
     return replies
 
 

@@ -65,7 +65,7 @@ class Route:
     def text(self) -> str:
         """What it does, and what it takes."""
         names = ", ".join(f"`{one.encode_name}`" for one in msgspec.structs.fields(self._form))
-        kind = "Body" if self._has_body else "Parameters"
+        kind = "Request fields" if self._has_body else "Parameters"
         return f"{self._about} {kind}: {names}." if names else self._about
 
     @cached_property

@@ -105,8 +105,7 @@ class ControlServer:
             with client:
                 if self._connections > CONNECTIONS_MAX:
                     text = (
-                        "the control socket of the node has no room for more than "
-                        f"{CONNECTIONS_MAX} connections"
+                        f"the node's control socket accepts at most {CONNECTIONS_MAX} connections"
                     )
                     error = ControlError(
                         "unavailable", text, remedy="close some connections, or try again later"

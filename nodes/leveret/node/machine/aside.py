@@ -41,6 +41,7 @@ class Aside:
                 file.close()
         except OSError:
             log.exception(
-                "could not save a failed Raft command for a bug report; the node continues to run",
+                "could not write a diagnostic file about a failed Raft command; the node "
+                "continues to run",
                 extra={"file": name},
             )

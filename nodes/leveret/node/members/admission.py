@@ -80,7 +80,9 @@ class Admissions:
         except ChangeRefused as error:
             raise Refused(_reason(error)) from error
         except CatalogTimeout as error:
-            reason = "no majority of the cluster's nodes answers; start the nodes that are down"
+            reason = (
+                "no majority of the cluster's nodes can be reached; start the nodes that are down"
+            )
             if self._catalog.model.cluster is None:
                 first = ", ".join(f"{node} at {at}" for node, at in sorted(self._first.items()))
                 reason = (
@@ -108,7 +110,9 @@ class Admissions:
             else:
                 assert done.entity is not None
                 return done.entity
-        raise AssertionError("this line should never be reached; please report this")
+        raise AssertionError(
+            "could not admit the new node because of a bug in Leveret; please report this"
+        )
 
     async def _know_first(self) -> None:
         """See that the catalog gives a newcomer no number of the first nodes.
@@ -128,8 +132,9 @@ class Admissions:
             except ChangeRefused:
                 if node in self._missing():
                     raise Refused(
-                        f"no new node can join until node {node} has started for the first time. "
-                        f"Start node {node}, then try again"
+                        f"the cluster cannot admit new nodes yet, because node {node} is one of "
+                        f"its initial members and has never started. Start node {node}, then try "
+                        "again"
                     ) from None
 
     def _missing(self) -> list[NodeId]:

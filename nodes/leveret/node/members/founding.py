@@ -74,9 +74,8 @@ async def _is_ours_to_begin(
         if trio.current_time() >= next_log_s:
             next_log_s += WAIT_LOG_S
             log.warning(
-                "the data folder is empty, so this node is waiting to copy the cluster's data "
-                "from another node. If this is a new cluster, start all of its nodes: it forms "
-                "only when all of them are running",
+                "the data folder is empty, so this node is waiting for data from another node. "
+                "If you are creating a new cluster, start the other nodes, too",
                 extra={"missing": [other for other in others if other not in known]},
             )
         await trio.sleep(LOOK_S)

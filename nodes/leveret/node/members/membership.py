@@ -356,9 +356,9 @@ def _followed(config: NodeConfig, kept: Membership) -> Membership:
         if _is_given(config, setting) and given != ours:
             origin = config.origin(setting)
             raise MembershipError(
-                f"the data folder {config.node.data_dir} belongs to node {kept.node} of the "
-                f"cluster {kept.cluster!r}. But {setting} is {given} ({origin}). Correct the "
-                "setting, or choose another folder with --data-dir"
+                f"the data folder {config.node.data_dir} was created with {setting} = {ours}, but "
+                f"the setting is now {given} ({origin}). Correct the setting, or choose another "
+                "--data-dir"
             )
     own = kept.members[kept.node]
     listen = kept.listen
@@ -498,9 +498,9 @@ def _membership(file: _File) -> Membership:
         ValueError: an address or a name is malformed, or its node is not among the members.
     """
     if file.node not in file.members:
-        raise ValueError("the file does not list this node as a member of the cluster")
+        raise ValueError("this node is missing from the saved list of cluster members")
     if not (is_cluster_id(file.cluster) and file.name):
-        raise ValueError("the cluster name in this file is invalid, or the node name is empty")
+        raise ValueError("the saved cluster name or node name is invalid")
     read = {
         "listen": None if file.listen is None else parse_address(file.listen),
         "members": {NodeId(node): parse_address(at) for node, at in file.members.items()},

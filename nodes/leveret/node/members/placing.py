@@ -121,7 +121,10 @@ class Placing:
             here = sorted(self._here())
             self._submit(new, (here[new % len(here)],))
         elif self._is_begun(new) and self._is_settled(new) and not self.plan().get(new):
-            log.info("added a Raft group for new queues", extra={"group": new})
+            log.info(
+                "added a Raft group, so that the cluster has room for more queues",
+                extra={"group": new},
+            )
             self._submitted.add(new)
             self._catalog.submit(GrowShards(new), lambda _: self._submitted.discard(new))
 

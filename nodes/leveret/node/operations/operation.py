@@ -64,9 +64,9 @@ Where = Annotated[str | None, _VHOST]
 """The virtual host whose things are listed; None: those of all."""
 
 
-JsonObject = Annotated[str, "by HTTP it is no text, but the object itself"]
+JsonObject = Annotated[str, "in the HTTP API, a JSON object rather than a string"]
 """A JSON object, as a text."""
-Json = Annotated[str | None, Word(), "by HTTP it is no text, but the value itself"]
+Json = Annotated[str | None, Word(), "in the HTTP API, a JSON value rather than a string"]
 """Any JSON value as a text, which may be left out."""
 
 

@@ -73,9 +73,7 @@ def _check_effort(model: Model, vhost: str, text: str) -> None:
         raise ControlError(
             "refused",
             f"the pattern {text!r} takes too long to match against names such as {hard[0]!r}",
-            remedy=(
-                "avoid a repetition inside a repetition: write ^[\\w.]+$ instead of ^(\\w+[.]?)+$"
-            ),
+            remedy=("avoid nested repetitions such as (a+)+"),
         )
 
 
@@ -186,7 +184,7 @@ async def set_policy(
 set_policy.also(
     "set_operator_policy",
     said='operator policy "{name}" was set',
-    text="""Set an operator policy, which caps the limits in ordinary policies.
+    text="""Set an operator policy, whose limits apply even if an ordinary policy allows more.
 
     An operator policy applies in addition to the normal one, and the smaller number wins. It
     can set delivery-limit, expires, max-length, max-length-bytes, message-ttl, overflow and

@@ -194,7 +194,7 @@ def _seen(model: Model, parameter: Parameter, progress: Progress | None) -> Proc
             if vhost is not None and (
                 NO_LIMIT != vhost.queues_max <= len(model.queues(parameter.vhost))
             ):
-                state += f"; the virtual host has reached its limit of queues, {vhost.queues_max}"
+                state += f"; the virtual host has reached its queue limit ({vhost.queues_max})"
         elif (reason := unfit(queue)) is not None:
             state = f"waits: {reason}"
     seen = ProcessorSeen(

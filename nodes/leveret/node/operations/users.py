@@ -65,7 +65,7 @@ def check_patterns(*patterns: str) -> None:
 
 @operation(
     right=ADMINISTRATOR,
-    said='user "{user}" was added; now allow a virtual host with:'
+    said='user "{user}" was added; to give it access to a virtual host, run:'
     " leveret ctl set_permissions -p / {user} '.*' '.*' '.*'",
 )
 async def add_user(parts: NodeParts, user: str, password: NewPassword) -> Outcome:
@@ -299,7 +299,7 @@ async def _hashed(parts: NodeParts, password: str) -> PasswordHash:
     if not password:
         raise ControlError(
             "refused",
-            "nobody can log in with an empty password",
+            "the password must not be empty",
             remedy=(
                 "choose a password. To let the user log in only with a client certificate, see"
                 " `leveret ctl clear_password`"

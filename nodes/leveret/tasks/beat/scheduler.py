@@ -289,7 +289,7 @@ class Scheduler:
 
     def apply_entry(self, entry: ScheduleEntry, producer: object = None) -> None:
         """Send an entry's task; a failure is logged."""
-        log.info("sending due task %s (%s)", entry.name, entry.task)
+        log.info("sending the periodic task %s (%s)", entry.name, entry.task)
         try:
             self.apply_async(entry, producer=producer, advance=False)
         except Exception:
@@ -415,8 +415,8 @@ class Service:
             kind = named(aliases.get(kind, kind))
         if not (isinstance(kind, type) and issubclass(kind, Scheduler)):
             raise ImproperlyConfigured(
-                f"the scheduler {kind!r} isn't derived from leveret.tasks.beat.Scheduler. If this "
-                "class was written for Celery, start the command with --as-celery"
+                f"the scheduler class {kind!r} is not a subclass of leveret.tasks.beat.Scheduler. "
+                "If it was written for Celery, start the command with --as-celery"
             )
         return kind(
             app=self.app,

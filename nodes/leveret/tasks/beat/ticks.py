@@ -333,7 +333,9 @@ class Beat:
                 await self._send(link, entry, at)
             except ClientError as error:
                 log.warning(
-                    "periodic task %s could not be sent yet; trying again: %s", entry.name, error
+                    "periodic task %s could not be sent yet; trying again. Reason: %s",
+                    entry.name,
+                    error,
                 )
                 await trio.sleep(STANDBY_S)
                 continue  # it is due until it is sent
@@ -394,8 +396,8 @@ class Beat:
         key = unique.key_of(self.app, batch, call) if unique.is_wanted(self.app, call) else None
         if key is not None and (holder := await link.follow(keys.take(key.name, id_))):
             log.info(
-                "skipped the periodic task %s, because a task with the same unique key (ID %s) is "
-                "still waiting or running",
+                "skipped the periodic task %s, because task %s has the same unique key and has "
+                "not finished yet",
                 entry.name,
                 holder,
             )
@@ -409,7 +411,7 @@ class Beat:
                 await link.send(key.mark(), channel)
         await link.send(events)
         tell()
-        log.info("sent due task %s (%s)", entry.name, entry.task)
+        log.info("sent the periodic task %s (%s)", entry.name, entry.task)
 
 
 def _after(entry: Entry, moment: datetime) -> datetime:

@@ -106,7 +106,7 @@ def present(app: Caller, called: AnyResult, key: Key, holder: str) -> AsyncResul
         DuplicateTaskError: who called wants that.
     """
     log.info(
-        "skipped a duplicate task, because task %s already has the unique key %s",
+        "skipped a duplicate task, because the earlier task %s has the same unique key (%s)",
         holder,
         key.name,
     )
@@ -163,8 +163,8 @@ def key_of(app: Caller, batch: Batch, task: Signature) -> Key | None:
     if key.for_ms > IDLE_MS:
         days_max = IDLE_MS // 86_400_000
         raise ImproperlyConfigured(
-            f"the task {task.task} can be unique for at most {days_max} days, including its "
-            "delay. Schedule the task earlier, or set a shorter unique_for"
+            f"the task {task.task} would hold its unique lock for more than {days_max} days. Use "
+            "a shorter countdown, or a shorter unique_for"
         )
     return key
 

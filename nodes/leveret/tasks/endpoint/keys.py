@@ -131,9 +131,8 @@ def check_key(option: str, chosen: object, function: Callable[..., Any], name: s
     fields = [chosen] if isinstance(chosen, str) else chosen
     if not isinstance(fields, list | tuple) or not set(fields) <= set(known):
         raise ImproperlyConfigured(
-            f"the task {name} has an invalid option: {option}={chosen!r}. The value must be True, "
-            "a function, or a list of argument names. The task's arguments are: "
-            f"{', '.join(known)}"
+            f"the task {name} cannot use {option}={chosen!r}. Use True, a function, or a list of "
+            f"the task's arguments ({', '.join(known)})"
         )
 
 
@@ -163,9 +162,9 @@ def named(prefix: str, task: str, value: object) -> str:
         text = json.dumps([task, value], sort_keys=True, default=_same)
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(
-            f"cannot compare the arguments of the task {task} ({error}). The options `unique` and "
-            "`limit_by` can compare only plain values, such as strings and numbers. Set the "
-            "option to a list of argument names, or to a function that returns a plain value"
+            f"cannot build a key from the arguments of the task {task} ({error}). With `unique` "
+            "or `limit_by`, use only arguments that have plain values, such as strings and "
+            "numbers"
         ) from None
     return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
 

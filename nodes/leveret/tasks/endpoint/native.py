@@ -122,7 +122,9 @@ def patient(connect_to: Connect = connect, *, until: trio.Event | None = None) -
                 except ConnectFailed as error:
                     reasons = ", ".join(f"{host}: {reason}" for host, reason in error.attempts)
                     log.warning(
-                        "no broker could be reached, next try in %d s: %s", pause_s, reasons
+                        "no broker could be reached; trying again in %d s. Reason: %s",
+                        pause_s,
+                        reasons,
                     )
                     with trio.move_on_after(pause_s):
                         await is_over.wait()

@@ -102,7 +102,7 @@ class Claims:
                 await channel.bind_queue(self._queue, EXCHANGE, _ENDED + key)
         except ClientError as error:
             log.warning(
-                "could not report that task %s has ended, so the task may run again: %s",
+                "could not report that task %s has ended, so the task may run again. Reason: %s",
                 request.id,
                 error,
             )

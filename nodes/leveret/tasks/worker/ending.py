@@ -240,7 +240,8 @@ class Endings:
             except PublishRefused as error:
                 to = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
-                    "could not publish to %s after a task ended; trying again. Reason: %s",
+                    "could not send a task's result or follow-up tasks to the queue %s; trying "
+                    "again. Reason: %s",
                     to,
                     error,
                 )

@@ -230,7 +230,9 @@ class Execution:
         except ClientError as error:
             # Not told, so not done: the broker gives the message to somebody again.
             log.warning(
-                "could not report the end of task %s, so the task may run again: %s", name, error
+                "could not report that task %s has ended, so the task may run again. Reason: %s",
+                name,
+                error,
             )
             if not isinstance(error, ConnectionClosed):
                 await self._holding.wait(AGAIN_S)

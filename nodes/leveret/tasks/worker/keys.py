@@ -68,7 +68,7 @@ class Keys:
         except ClientError as error:
             log.warning(
                 "could not check whether task %s is a duplicate, so the task goes back to its "
-                "queue: %s",
+                "queue. Reason: %s",
                 request.id,
                 error,
             )
@@ -84,7 +84,7 @@ class Keys:
                     await self._link.send(marked(key, id_, RENEWED_MS))
                 except ClientError as error:
                     log.info(
-                        "could not renew the unique key of task %s; trying again. Reason: %s",
+                        "could not renew the lock of the unique task %s; trying again. Reason: %s",
                         id_,
                         error,
                     )
@@ -123,8 +123,8 @@ class Keys:
                 await self._link.follow(free(str(headers[HEADER]), str(id_)))
             except ClientError as error:
                 log.warning(
-                    "could not free the unique key of task %s. The key stays in use until it "
-                    "expires: %s",
+                    "could not release the lock of the unique task %s, so duplicates are skipped "
+                    "until the lock expires. Reason: %s",
                     id_,
                     error,
                 )

@@ -245,7 +245,8 @@ class Permits:
         except ClientError as error:
             await permit.give_back()
             log.warning(
-                "could not check the limits of task %s, so the task returns to its queue: %s",
+                "could not check the rate and concurrency limits of task %s, so the task returns "
+                "to its queue. Reason: %s",
                 request.id,
                 error,
             )
@@ -379,8 +380,8 @@ class Permits:
                     await self._link.follow(_kept(pool))
                 except ClientError as error:
                     log.info(
-                        "could not renew a cluster-wide task limit on the broker; trying again. "
-                        "Reason: %s",
+                        "could not refresh a task's rate or concurrency limit on the broker; "
+                        "trying again. Reason: %s",
                         error,
                         extra={"limit": pool.name},
                     )

@@ -49,8 +49,8 @@ async def postpone(
             await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     except ClientError as error:
         log.info(
-            "task %s is not due yet, and could not be handed back to the broker. It waits in this "
-            "worker instead: %s",
+            "could not postpone task %s through the broker, so this worker keeps the task until "
+            "it is due. Reason: %s",
             request.id,
             error,
         )

@@ -164,8 +164,8 @@ class Caution:
             await self._link.channel.publish(b"", REVOKED, properties=properties)
         except ClientError as error:
             log.warning(
-                "task %s crashed a worker process, and this worker could not warn the other "
-                "workers. Reason: %s",
+                "task %s crashed a worker process, and the other workers could not be notified. "
+                "Reason: %s",
                 request.task,
                 error,
             )

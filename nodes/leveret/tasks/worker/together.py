@@ -69,7 +69,7 @@ class Together(Generic[T]):
                 if isinstance(error, NotFound) or trio.current_time() > deadline:
                     log.warning(
                         "the worker could not ask the broker which tasks have already run, so "
-                        "some tasks may run twice: %s",
+                        "some tasks may run twice. Reason: %s",
                         error,
                     )
                     return {}

@@ -118,7 +118,7 @@ class Activation:
         if history.end is not None:
             return await self._after_end(history.end)
         if self._is_deadly():
-            reason = f"{DEATHS_MAX} workers died in a row while they had this run"
+            reason = f"{DEATHS_MAX} workers in a row died while they were executing this run"
             return await self._pause(WorkerLostError(reason))
         await self._catch_up()
         if self._broken is None and history.is_listed:
@@ -293,7 +293,7 @@ class Activation:
             await self._writer.wake_at(Record(records.RECHECK, after=count), due_ms)
         if is_new or self._woken_by(records.RESUME):
             reason = reason_of(error)
-            log.error("run %s is paused: %s", self._run, reason)
+            log.error("the workflow run %s is paused. Reason: %s", self._run, reason)
             body = reason.encode(errors="replace")
             await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
         if self._history.retries:  # it may still be listed as failed

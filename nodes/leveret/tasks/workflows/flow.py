@@ -185,6 +185,6 @@ def _name_of(function: Callable[..., object]) -> str:
 def _checked(seconds: float) -> float:
     if not 0 <= seconds <= WAIT_MAX_S:
         raise ValueError(
-            f"a workflow's waiting time must be 0 to {WAIT_MAX_S} seconds, not {seconds}"
+            f"a workflow's waiting time must be between 0 and {WAIT_MAX_S} seconds, not {seconds}"
         )
     return seconds

@@ -32,8 +32,8 @@ class Nursery:
         coroutine = function(*args) if inspect.iscoroutinefunction(function) else None
         if coroutine is None:
             raise TypeError(
-                f"start_soon takes an async function, not {function!r}. To start a task or a "
-                "plain function, write start_soon(flow.call, my_task, …)"
+                f"start_soon() needs an async function, but got {function!r}. Run anything else "
+                "through flow.call, as in start_soon(flow.call, my_task)"
             )
         self._count += 1
         branch = Branch(f"{self._place}.{self._count}", coroutine, self._ended)
@@ -63,7 +63,7 @@ class Nursery:
         self._is_closed = True
         failures = [one for one in self._errors if not isinstance(one, Cancelled)]
         if failures:
-            raise ExceptionGroup("one or more branches of the workflow failed", failures)
+            raise ExceptionGroup("one or more concurrent steps of the workflow failed", failures)
         if self._errors or self._join.is_cancelled:
             raise Cancelled(CANCELLED)
 

@@ -93,16 +93,15 @@ class Replay:
         elif kind == records.VERSION:
             if record.name not in self._versions and record.step != RETIRED:
                 raise Mismatch(
-                    "the code no longer matches the run's history: the old code called "
-                    f"flow.version({record.name!r}), but the new code does not"
+                    f"the new workflow code no longer calls flow.version({record.name!r}), "
+                    "although older runs depend on it. Restore that line"
                 )
         elif (step := scheduler.find(record.place, record.name)) is None:
             return
         elif kind == records.CLOSED:
             raise Mismatch(
-                f"the code no longer matches the run's history. Step {step.place} has already "
-                "ended, but the new code still waits for it. Restore the old code, or mark the "
-                "change with flow.version"
+                f"the new workflow code does not match this run's history at step {step.place}. "
+                "Restore the old code, or wrap your change in `if flow.version(…)`"
             )
         elif kind in {records.DONE, records.FAILED}:
             value: Any = value_of(Meta.from_wire(self.value(record))) if record.body else None

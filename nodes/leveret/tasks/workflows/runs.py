@@ -88,7 +88,9 @@ async def _keep_consuming(
             await consume()
         except* ClientError as errors:
             why = errors.exceptions[0]
-            log.warning("could not consume from queue %s; trying again: %s", queue.name, why)
+            log.warning(
+                "could not consume from queue %s; trying again. Reason: %s", queue.name, why
+            )
             link.forget(queue)
             await trio.sleep(AGAIN_S)
 
@@ -150,7 +152,7 @@ class Runs:
         run, early_ms = record.run, record.due_ms - messages.now_ms()
         if not run.startswith(f"{self.queue.name}/") or len(run.encode()) > records.NAME_BYTES_MAX:
             log.warning(
-                "dropped a message from queue %s, because the message does not name a workflow run",
+                "dropped a message from queue %s, because it does not belong to any workflow run",
                 self.queue.name,
             )
             self._nursery.start_soon(wakeup.ack)

@@ -47,7 +47,9 @@ class Workflow(Definition, Generic[P, T]):
     ) -> None:
         super().__init__(function, name)
         if keep is not None and not 0 <= keep <= WAIT_MAX_S:
-            raise ValueError(f"the option 'keep' must be 0 to {WAIT_MAX_S} seconds, not {keep}")
+            raise ValueError(
+                f"the option 'keep' must be between 0 and {WAIT_MAX_S} seconds, not {keep}"
+            )
         self.app = app
         self.sources: list[Source] = []
         self._keep = keep

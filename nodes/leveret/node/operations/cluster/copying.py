@@ -89,7 +89,7 @@ async def fetch_here(
     """Return the same of this node's copy."""
     found = find_group(parts, group)
     if min(snapshot_index, offset, at, *(indexes or ())) < 0:
-        raise ControlError("malformed", "entry indexes and offsets must not be negative")
+        raise ControlError("malformed", "the request contains a negative index or offset")
     request: FetchState | FetchEntries = (
         FetchState(snapshot_index, offset)
         if indexes is None

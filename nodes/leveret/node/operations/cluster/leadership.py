@@ -50,7 +50,7 @@ async def cluster_transfer(parts: NodeParts, group: int, node: str) -> Transferr
     if leader is None:
         raise ControlError(
             "unavailable",
-            f"group {number.number} has no leader at the moment",
+            f"Raft group {number.number} has no leader at the moment",
             remedy="wait until a majority of its members is running",
         )
     if member.id != parts.admin.node and member.id not in parts.admin.others:

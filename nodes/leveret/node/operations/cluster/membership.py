@@ -60,8 +60,8 @@ async def cluster_remove(parts: NodeParts, node: str) -> Removed:
         why = f": {leaving.waits_for}" if leaving.waits_for else ""
         raise ControlError(
             "unavailable",
-            f"{leaving.name} was not removed, because it is still a member of the Raft groups "
-            f"{groups}{why}",
+            f"the removal of {leaving.name} has not finished, because its replicas are still "
+            f"moving (Raft groups {groups}){why}",
             remedy="try again later",
         )
     member = NodeId(leaving.node)
@@ -151,19 +151,19 @@ def _check_majority(
             f"{node.name} cannot be removed now, because too few of the other nodes are running "
             f"({len(others & up)} of {len(others)})",
             remedy=(
-                f"start {stopped}, then try again. If a node is lost for good, remove it "
-                f"before you remove {node.name}"
+                f"start {stopped}, then try again. If you cannot start a node, remove that "
+                "node first"
             ),
         )
     if not is_led and 2 * len(voters & up) <= len(voters):
         down = _named(voters - up, names)
         raise ControlError(
             "unavailable",
-            f"{node.name} cannot be removed while {down} is down. A removal needs a majority of "
-            f"the {len(voters)} voting nodes",
+            f"{node.name} cannot be removed, because too few nodes are running "
+            f"({len(voters & up)} of {len(voters)})",
             remedy=(
-                f"start {down} again, and then repeat this command. If half of the nodes are lost "
-                "for good, see `leveret ctl cluster survive --help`"
+                f"start {down}, then try again. If that is impossible, see `leveret ctl "
+                "cluster survive --help`"
             ),
         )
 
@@ -212,8 +212,8 @@ def _still_needed(
     if outdated:
         raise ControlError(
             "unavailable",
-            f"no node can be removed while {_named(outdated, names)} runs an older version of "
-            "Leveret",
+            "cannot remove a node during an upgrade; these nodes still run an older version of "
+            f"Leveret: {_named(outdated, names)}",
             remedy="upgrade all nodes first",
         )
     answers = [by for by in told.values() if not isinstance(by, ControlError)]
@@ -274,12 +274,11 @@ def _token(parts: NodeParts) -> bytes:
     if token is None or parts.endpoints.peers is None:
         raise ControlError(
             "unavailable",
-            f"other nodes cannot join {parts.identity.name}, because it does not listen for "
-            "connections from other nodes",
+            f"other nodes cannot connect to {parts.identity.name}, because it was started without "
+            "--peer-listen",
             remedy=(
-                "start the node again with --peer-listen HOST:25672. HOST is an address that the "
-                "other nodes can reach, or 127.0.0.1 if they all run on this machine. The node "
-                "keeps its data"
+                "restart the node with --peer-listen HOST:25672, where HOST is this "
+                "machine's address. The node keeps its data"
             ),
         )
     return token

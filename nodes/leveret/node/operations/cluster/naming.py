@@ -42,8 +42,8 @@ def find_group(parts: NodeParts, number: int) -> Group:
     """
     groups = parts.replicas.groups
     if not 0 <= number < len(groups):
-        remedy = f"the groups have the numbers 0 (the catalog) to {len(groups) - 1}"
-        raise ControlError("not_found", f"there is no group {number}", remedy=remedy)
+        remedy = f"the groups are numbered from 0 to {len(groups) - 1}"
+        raise ControlError("not_found", f"there is no Raft group {number}", remedy=remedy)
     return groups[number]
 
 
@@ -72,6 +72,6 @@ def missing_nodes(parts: NodeParts, away: Mapping[NodeId, float]) -> str:
     within = f"{ceil(within_s / 60)} min" if within_s > 90 else f"{ceil(within_s)} s"
     are_down = f"{' and '.join(names)} {'is' if len(names) == 1 else 'are'} down"
     return (
-        f"{are_down}, and other nodes get the replicas in {within}; to move them at once, run:"
-        f" leveret ctl cluster remove {names[0]}"
+        f"{are_down}; the replicas will move to other nodes in {within}. To move them now, run: "
+        f"leveret ctl cluster remove {names[0]}"
     )

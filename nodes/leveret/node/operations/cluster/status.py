@@ -31,7 +31,7 @@ TELL_WITHIN_S: Final = 1.5
 
 @operation(name="cluster status", right=MANAGEMENT)
 async def cluster_status(parts: NodeParts) -> ClusterStatus:
-    """Show the nodes, and the leader and lag of each Raft group.
+    """Show the nodes and Raft groups, with each group's leader and lag.
 
     Group 0 contains users, exchanges and queues, and the other groups contain messages. A group
     without a leader does not work. It elects one within seconds when a majority of its members

@@ -15,7 +15,7 @@ from .naming import find_group
 async def cluster_survive(
     parts: NodeParts, *, is_agreed: bool, groups: tuple[int, ...] = ()
 ) -> Survivor:
-    """Let this node continue alone if at least half of the nodes are permanently lost.
+    """Recover from the permanent loss of half or more of the nodes: this node continues alone.
 
     Don't use this command if more than half of the nodes still work. Remove the lost nodes
     instead. In a cluster of two nodes, no confirmed message is lost.
@@ -35,7 +35,7 @@ async def cluster_survive(
     if voters <= {me.node}:
         raise ControlError(
             "refused",
-            f"this command is not needed, because {me.name} can already work alone",
+            f"{me.name} is already running as a cluster of one, so you do not need this command",
             remedy="to remove a lost node from the cluster, run `leveret ctl cluster remove`",
         )
     up = [others.get(node, f"node {node}") for node in parts.admin.others]
@@ -43,18 +43,18 @@ async def cluster_survive(
         reachable = " and ".join(up)
         raise ControlError(
             "refused",
-            f"other nodes are still running: {reachable}. If this node continued without them, "
-            "the cluster would split in two",
+            "this command works only when all other nodes are down, but these nodes are still "
+            f"running: {reachable}",
             remedy=(
-                f"if at least half of the nodes are lost, stop {reachable} and try again. To "
-                "add a stopped node again later, start it with an empty data folder"
+                "if you really want to continue with only this node, stop all other nodes "
+                "first. They can rejoin later with empty data folders"
             ),
         )
     if not parts.replicas.are_voters([me.node]):
         raise ControlError(
             "refused",
-            f"{me.name} cannot continue alone, because it has not received all of the cluster's "
-            "data yet",
+            f"{me.name} cannot take over the cluster, because it has not received all of the "
+            "cluster's data yet",
             remedy="run this command on another node, or restore the cluster from a back-up",
         )
     if is_agreed:
@@ -91,7 +91,8 @@ async def _survive_in(parts: NodeParts, groups: tuple[int, ...], *, is_agreed: b
         elif up:
             why = f"{' and '.join(up)} can be reached and may have newer data of group {number}"
             remedy = (
-                "start the group's other nodes again; if they are lost, stop all nodes except one"
+                "start the group's missing nodes again. If they are lost for good, keep only one "
+                "node running, and run the command there"
             )
         else:
             lost.update(named.values())

@@ -172,8 +172,8 @@ def _check_count(sequences: Sequence[int]) -> None:
 @operation(right=OnQueues(queue="read"), http="GET /api/queues/{vhost}/{queue}/origins")
 async def list_origins(parts: NodeParts, vhost: str, queue: str, after: int = 0) -> OriginsSeen:
     """Show which queues the dead letters came from.
-    One call examines at most 1,000 messages. To continue, repeat the call with `after=N`, where N
-    is the number in the response's field `last`.
+    One call examines at most 1,000 messages. The response has a field named `last`. To examine the
+    next messages, pass its value as `after` in another call.
     """  # noqa: D205 - the reference shows only the first paragraph
     found = await find_queue(parts, vhost, queue)
     return await ask_leader(parts, found, list_origins_here, after=after)
@@ -275,8 +275,8 @@ async def move_messages_here(
     except Interrupted:
         raise ControlError(
             "unavailable",
-            f"the queue's leader changed during the move. Up to {count} messages may have been "
-            "moved, but the exact number is not known",
+            "the queue's leader changed while the messages were being moved. The number of moved "
+            f"messages is unknown, but it is at most {count}",
             remedy="look at the message counts in `leveret ctl list_queues`, then run the command"
             " again for the remaining messages",
         ) from None

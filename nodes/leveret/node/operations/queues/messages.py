@@ -91,7 +91,9 @@ async def _peek(
     ):
         if value < 0 or (highest is not None and value > highest):
             limit = "0 or more" if highest is None else f"0 to {highest}"
-            raise ControlError("refused", f"the parameter {name} must be {limit}, not {value}")
+            raise ControlError(
+                "refused", f"the parameter {name} is out of range: {value} (allowed: {limit})"
+            )
     return await ask_leader(
         parts,
         await find_queue(parts, vhost, queue),

@@ -75,7 +75,7 @@ async def diagnose_queue(parts: NodeParts, vhost: str, queue: str) -> Diagnosis:
         causes.insert(0, Cause("no_leader", text, "Start the nodes that are down."))
         return Diagnosis(causes=causes, summary="The queue is unavailable.")
     causes += _balance(parts, found)
-    flow = f"{rates[0]:,.0f} messages a second arrive, and {rates[1]:,.0f} leave."
+    flow = f"Messages per second: {rates[0]:,.0f} in, {rates[1]:,.0f} out."
     return Diagnosis(causes=causes, summary=flow if causes else f"Nothing limits the queue: {flow}")
 
 
@@ -130,8 +130,8 @@ async def diagnose_here(parts: NodeParts, uid: int) -> _Watched:
     name, delay_s = parts.identity.name, median(delays)
     if held_back > LOOKS // 2 and parts.alarms.reason is None:
         text = (
-            f"{name} holds back publishers of this virtual host, because too many of their "
-            "messages are not stored yet (`limits.in_flight_bytes`)."
+            f"{name} is slowing down the publishers of this virtual host, because too many "
+            "messages are waiting to be stored (`limits.in_flight_bytes`)."
         )
         causes.append(Cause("publishers_held_back", text, "Look for a slow disk or network."))
     if syncs and (sync_s := median(syncs) - delay_s) >= SLOW_SYNC_S:
@@ -139,7 +139,10 @@ async def diagnose_here(parts: NodeParts, uid: int) -> _Watched:
         remedy = "Use a faster disk, or publish more messages before you wait for their confirms."
         causes.append(Cause("slow_disk", text, remedy))
     if rates is not None and delay_s >= BUSY_S:
-        text = f"{name} leads the queue and is overloaded: its work waits {delay_s * 1000:.0f} ms."
+        text = (
+            f"The queue's leader, {name}, is overloaded: it starts its work {delay_s * 1000:.0f} "
+            "ms late."
+        )
         causes.append(Cause("busy_node", text, "Give it more processors, or add nodes."))
     return _Watched(causes, rates)
 
@@ -155,10 +158,10 @@ def _consumers(
     if any(one.slows_publishers for one in moments):
         text = "Publishers are slowed down a little, so that the consumers can keep up."
         yield Cause("publishers_held_back", text, "Add consumers, or raise their prefetch.")
-    waiting = f"{last.ready:,} message{' waits' if last.ready == 1 else 's wait'}"
+    waiting = f"{last.ready:,} message{' is' if last.ready == 1 else 's are'} waiting"
     if not last.ready or median(one.ready for one in moments) == 0:
         if last.delayed and not last.ready and not leaving:
-            text = f"No message is ready, because {last.delayed:,} of them are delayed."
+            text = f"The queue has {last.delayed:,} delayed messages, and none is due yet."
             yield Cause("delayed", text, "They are delivered when they are due.")
         return
     if not last.consumers:
@@ -178,10 +181,11 @@ def _consumers(
     elif not leaving:
         held_s = max(now_ms - last.oldest_ms, 0) / 1000
         text = (
-            f"{waiting}, and the consumers hold {last.held:,}, as many as their prefetch allows. "
-            f"They acknowledged none in the last second; they got the oldest {held_s:,.0f} s ago."
+            f"{waiting}. The consumers hold {last.held:,} messages, which is their prefetch "
+            "limit, and acknowledged none in the last second. The oldest was delivered "
+            f"{held_s:,.0f} s ago."
         )
-        remedy = "Add consumers. If the work should be quicker, check that they acknowledge."
+        remedy = "Add consumers, or check that your consumers acknowledge their messages."
         yield Cause("slow_consumers", text, remedy)
     else:
         held_s = fmean(one.held for one in moments) / leaving  # Little's law
@@ -235,8 +239,10 @@ def _balance(parts: NodeParts, queue: Queue) -> Iterator[Cause]:
     fewest = min((led[one] for one in up & group.configuration.voters.keys()), default=None)
     if fewest is not None and led[group.leader] >= max(fewest + 2, 2 * fewest):
         text = (
-            f"The leaders are unbalanced: {node.name} leads this queue and {led[group.leader]} of "
-            f"the {len(shards)} groups of queues, and another node leads {fewest}."
+            f"The load is uneven: this queue's leader, {node.name}, leads {led[group.leader]} of "
+            f"the {len(shards)} Raft groups, but another node leads only {fewest}."
         )
-        remedy = "Rebalance the cluster on its page, or with `leveret ctl cluster rebalance`."
+        remedy = (
+            "Rebalance the cluster on the Cluster page, or with `leveret ctl cluster rebalance`."
+        )
         yield Cause("unbalanced_leader", text, remedy)

@@ -80,7 +80,7 @@ async def search_messages(
         raise _refused(f"a search criterion can have at most {CRITERION_MAX:,} characters")
     if any(one.strip().startswith("=") for one in (header, field)):
         raise _refused(
-            "the name before '=' is missing. To search by header or field, write NAME or NAME=VALUE"
+            "the search criterion must not begin with '='. Write NAME=VALUE, or only NAME"
         )
     if not 0 <= count <= PEEK_MAX or after < 0:
         raise _refused(
@@ -88,7 +88,7 @@ async def search_messages(
             "be negative"
         )
     if delete and destination is not None:
-        raise _refused("either move the messages or delete them, not both")
+        raise _refused("you cannot both move and delete the messages")
     now_ms = parts.directory.now_ms()
     older_s = _quantity("older_than", older_than, SECONDS.parse)
     newer_s = _quantity("newer_than", newer_than, SECONDS.parse)

@@ -189,7 +189,7 @@ def _text(group: Group, marked: Marked) -> str:
             return f"Acknowledged, and removed from {queue}"
         case "processed":
             if first == "0":
-                return f"Processed without a new message, and removed from {queue}"
+                return f"Processed and removed from {queue}; the processor published nothing"
             to = f'the queue "{second[1:]}"' if second[:1] == " " else f'the exchange "{second}"'
             return f"Processed into {first} new message{'' if first == '1' else 's'} for {to}"
         case "requeued":

@@ -101,7 +101,7 @@ async def trace(parts: NodeParts, value: str, vhost: str | None = None) -> Timel
         raise ControlError(
             "refused",
             "tracing is off on this node, because `tracing.memory_bytes` is 0",
-            remedy="remove this setting, and restart the node",
+            remedy="to turn tracing on, set it to a size such as 16MiB, and restart the node",
         )
     values = _spellings(value)
     found, silent = await _collect(parts, values, vhost, since_ms=0, finds_children=True)
@@ -132,7 +132,7 @@ def _spellings(value: str) -> list[str]:
     bare = value.strip("\ufeff \t\r\n\xa0").strip("\"'`<>[]")
     if not bare or len(value) > ID_MAX:
         raise ControlError(
-            "refused", f"the message ID or header value must have 1 to {ID_MAX} characters"
+            "refused", f"the ID that you search for must have 1 to {ID_MAX} characters"
         )
     return sorted({value, bare, bare.lower() if _UUID.fullmatch(bare) else bare})
 

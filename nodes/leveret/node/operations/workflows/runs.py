@@ -123,7 +123,10 @@ async def list_runs(
     """
     state = state.strip().lower()
     if state not in {"", *STATES}:
-        raise ControlError("refused", f'there is no state "{state}": use {", ".join(STATES)}')
+        raise ControlError(
+            "refused",
+            f'"{state}" is not a state of a workflow run; use one of: {", ".join(STATES)}',
+        )
     if count < 0:
         raise ControlError("refused", f"count must be 0 or more, not {count}")
     wanted = {records.IS_RUNNING, records.IS_PAUSED} if state == OPEN else {state.upper()}

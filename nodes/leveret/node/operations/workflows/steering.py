@@ -152,7 +152,8 @@ async def retry_run(
     history = await history_of(parts, queue)
     if history.state not in {records.FAILURE, records.IS_PAUSED}:
         raise ControlError(
-            "refused", f'run "{run}" cannot be retried, because it is neither failed nor paused'
+            "refused",
+            f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
         )
     failed = [place for place, one in history.outcomes.items() if one.kind == records.FAILED]
     place = (step or "").strip() or (failed[-1] if failed else "")
@@ -185,7 +186,7 @@ async def _open_run(parts: NodeParts, vhost: str, workflow: str, run: str) -> Qu
     # A failed run may have been retried, which only its history knows.
     is_listed = state_of(parts.catalog.model, queue) in {records.SUCCESS, records.FAILURE}
     if is_listed and (await history_of(parts, queue)).end is not None:
-        raise ControlError("refused", f'run "{run}" has already ended')
+        raise ControlError("refused", f'the workflow run "{run}" has already ended')
     return queue
 
 
@@ -198,7 +199,7 @@ def _request(kind: str, name: str, value: str) -> Record:
         body = value.removeprefix("\ufeff").strip().encode()
         msgspec.json.decode(body)
     except (ValueError, RecursionError) as error:
-        remedy = "a text needs double quotes, for example '\"yes\"'"
+        remedy = "a JSON string needs double quotes, for example '\"yes\"'"
         raise ControlError(
             "refused", f"the given value is not valid JSON: {error}", remedy=remedy
         ) from None

@@ -27,8 +27,8 @@ class Trap:
 
     def __getattr__(self, name: str) -> Any:
         raise RuntimeError(
-            f"this test accessed current_app.{name}, but the app trap (use_celery_app_trap) "
-            "forbids using the current app. Use the test's own app instead"
+            f"this test used current_app.{name}, which the fixture use_celery_app_trap forbids. "
+            "Use the test's own app instead"
         )
 
 
