@@ -30,12 +30,21 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 from leveret.client.blocking import connect
 from leveret.histories.records import wakeups
 from leveret.tasks import App
+from tests.benchmarks.bench_lists import Caller
 from tests.benchmarks.bench_tasks import ROOT, cpu_s
 from tests.support import nodes
 
 LOADS = ((1, 1000), (20, 100), (100, 10), (200, 1))
 """Runs that are started together, and the steps of each."""
 DAY = 86_400
+PATHS = (
+    "/metrics",
+    "/api/workflows/%2F",
+    "/api/workflow-runs/%2F",
+    "/api/queues?page=1&page_size=20&sort=messages&sort_reverse=true",
+    "/metrics/per-object",
+)
+"""Requests that might get slow when many runs sleep."""
 
 app = App("bench", broker=os.environ.get("BROKER"), backend="rpc://", set_as_current=False)
 
@@ -100,9 +109,9 @@ def process(command: list[str], **options) -> Iterator[subprocess.Popen]:
 
 
 @contextmanager
-def leveret(folder: Path) -> Iterator[tuple[nodes.LeveretProcess, int]]:
+def leveret(folder: Path, *settings: str) -> Iterator[tuple[nodes.LeveretProcess, int]]:
     """Run a node and a worker; give the node, and the worker's process ID."""
-    node = nodes.node(folder)
+    node = nodes.node(folder, settings=settings)
     node.start()
     app.conf.broker_url = node.urls[0]
     command = [sys.executable, "-m", "leveret.cli.main", "worker", "-l", "error"]
@@ -235,15 +244,26 @@ def sleeping(folder: Path, options: argparse.Namespace) -> None:
         assert number == sleeper.run(number).result(600)
         print(f"signal one run and get its result: {time.perf_counter() - began:.3f} s")
 
-    with leveret(folder) as (node, worker):
-        show("without runs")
+    def request(path: str) -> None:
         began = time.perf_counter()
+        Caller(port).call("GET", path)
+        print(f"GET {path}: {time.perf_counter() - began:.2f} s")
+
+    port = nodes.free_port()
+    with leveret(folder, f"management.listen=127.0.0.1:{port}") as (node, worker):
+        show("without runs")
+        began, node_s, worker_s = time.perf_counter(), cpu_s(node.pid), cpu_s(worker)
         with ThreadPoolExecutor(8) as pool:
             for _ in pool.map(lambda number: sleeper.start(number, number).id, range(options.runs)):
                 pass
         while fill(wakeups(sleeper.name))[0]:
             time.sleep(0.5)
         print(f"start {options.runs:,} runs until all sleep: {time.perf_counter() - began:.0f} s")
+        node_s, worker_s = cpu_s(node.pid) - node_s, cpu_s(worker) - worker_s
+        print(
+            f"CPU per run: node {1000 * node_s / options.runs:.1f} ms, "
+            f"worker {1000 * worker_s / options.runs:.1f} ms"
+        )
         time.sleep(options.settle)
         before_s = cpu_s(node.pid) + cpu_s(worker)
         time.sleep(10)
@@ -253,8 +273,11 @@ def sleeping(folder: Path, options: argparse.Namespace) -> None:
         began = time.perf_counter()
         node.restart()
         print(f"kill and start the node: {time.perf_counter() - began:.1f} s")
-        approve(1)
+        approve(1)  # includes the worker's wait before it reconnects
+        approve(2)
         show("after the restart")
+        for path in PATHS:
+            request(path)
 
 
 if __name__ == "__main__":
