@@ -64,7 +64,7 @@ async def show_sessions(call: Call, name: str) -> object:
     "DELETE /api/stream/connections/{vhost}/{name}",
 )
 async def close_connections(call: Call, name: str | None = None) -> None:
-    """Close the connections that the path names.
+    """Close the specified connections.
 
     To give the clients a reason, set the request header `x-reason`.
     """

@@ -64,7 +64,7 @@ def stamps_of(written: Any) -> dict[str, Any]:
         found.setdefault(name.strip(), []).append(value.strip())
     if not found:
         raise ImproperlyConfigured(
-            "select the tasks with at least one stamp (NAME=VALUE), such as customer=17"
+            "give at least one stamp in the form NAME=VALUE, such as customer=17"
         )
     return found
 
