@@ -40,7 +40,7 @@ def test_a_removal_that_would_leave_no_majority_is_refused_and_one_of_who_is_dow
         world.hold_down(two)
         world.kill(two)
         await trio.sleep(5)  # who leads a group goes on without the other for a second
-        assert "while n2 is down" in await refusal(world, one, two)
+        assert "too few nodes are running (1 of 2)" in await refusal(world, one, two)
 
         world.let_up(two)
         assert await until(lambda: world.are_serving, within_s=20)

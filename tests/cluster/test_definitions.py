@@ -222,7 +222,7 @@ def test_what_one_virtual_host_has_goes_into_another_one(
 
     whole = ctl("import_definitions", "-p", "second", str(EXPORT), "--data-dir", data)
     assert 2 == whole.returncode
-    assert "contains definitions for a whole cluster" in whole.stderr
+    assert "is an export of a whole cluster" in whole.stderr
     missing = ctl("export_definitions", "-p", "nope", "-", "--data-dir", data)
     assert 6 == missing.returncode
     assert 'virtual host "nope" does not exist' in missing.stderr
