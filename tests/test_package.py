@@ -190,5 +190,7 @@ def test_the_packages_for_clients_alone_are_enough_for_clients_and_workers(
     refused = installed.run("leveret", "node", folder=tmp_path, code=2).stderr
 
     assert ("Hello, hare!\n", "4\n") == (sent, called.stdout)
-    assert re.fullmatch(r"leveret: `leveret node` needs the package \w+, which is .+\n", refused)
+    assert re.fullmatch(
+        r"leveret: `leveret node` needs the package \w+, which is missing.+\n", refused
+    )
     assert "To repair your installation, run `pip install leveret`" in refused

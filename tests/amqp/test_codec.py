@@ -193,7 +193,7 @@ def test_what_has_no_wire_type_is_a_type_error(value: object) -> None:
     "value", [1 << 63, Byte(128), Decimal(-1), Decimal("NaN"), Decimal(1 << 32)]
 )
 def test_what_does_not_fit_its_wire_type_is_a_value_error(value: Value) -> None:
-    with pytest.raises(ValueError, match=r"fit|cannot encode|holds|out of range"):
+    with pytest.raises(ValueError, match=r"fit|cannot encode|holds|is out of range for AMQP"):
         encode_table({"k": value})
 
 

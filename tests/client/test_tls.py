@@ -157,7 +157,8 @@ def old_versions() -> ssl.SSLContext:
     [
         ("secured", "amqp://localhost:{0.port}", "the port may require TLS (amqps://)",
          "the client does not use TLS, although this port requires it"),
-        ("secured", "amqps://localhost:{0.node.ports[0]}", "The port does not use TLS: change",
+        ("secured", "amqps://localhost:{0.node.ports[0]}",
+         "The port does not use TLS: change the URL to amqp://",
          "but TLS: the client needs amqp:// here"),
         ("secured", "amqps://localhost:{0.port}", "add the authority's file to the URL",
          "the client does not trust the authority that signed amqp.tls_certificate"),

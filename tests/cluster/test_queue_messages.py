@@ -116,8 +116,8 @@ def test_headers_that_are_too_much_for_one_answer_come_with_the_next(
     ("arguments", "text"),
     [
         ({"queue": "no-such-queue"}, 'no queue "no-such-queue" in virtual host "/"'),
-        ({"queue": "q", "count": 101}, "count is out of range: 101 .allowed: 0 to 100"),
-        ({"queue": "q", "offset": -1}, "offset is out of range: -1 .allowed: 0 or more"),
+        ({"queue": "q", "count": 101}, r"count is out of range: 101 \(allowed: 0 to 100\)"),
+        ({"queue": "q", "offset": -1}, r"offset is out of range: -1 \(allowed: 0 or more\)"),
     ],
 )
 def test_a_peek_that_makes_no_sense_is_refused(

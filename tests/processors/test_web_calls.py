@@ -244,7 +244,10 @@ async def test_a_host_that_is_not_listed_is_refused_and_one_that_was_is_waited_f
         await trio.sleep(60)
         [seen] = await here.seen()
 
-    assert "but the host api.example.com resolves to 127.0.0.1" in seen.state
+    assert (
+        "waits: processors may call only public addresses, but the host api.example.com resolves "
+        "to 127.0.0.1"
+    ) in seen.state
     assert (0, []) == (seen.processed, asked.connected)
 
 

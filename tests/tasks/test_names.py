@@ -249,7 +249,7 @@ def test_a_project_of_celery_is_found_as_it_is(tmp_path, monkeypatch):
     told = python(refused.format(find))
     monkeypatch.setenv("LEVERET_AS_CELERY", "celery,kombu")
 
-    assert "--as-celery" in told
+    assert " ".join(told).endswith("pass --as-celery to run it on Leveret without changes")
     assert ["<class", "'leveret.tasks.app.base.App'>"] == python(find)
 
 

@@ -247,7 +247,7 @@ async def test_a_rate_outlives_its_workers(leveret_broker, autojump_clock):
         ({"at_most": "many"}, "the concurrency limit 'at_most' of the task"),
         ({"at_most": 0}, "the concurrency limit 'at_most' of the task"),
         ({"cluster_rate_limit": "often"}, "a rate limit must be written as"),
-        ({"at_most": 1, "limit_by": "fox"}, r"arguments .hare, seconds"),
+        ({"at_most": 1, "limit_by": "fox"}, r"arguments \(hare, seconds\)"),
     ],
 )
 def test_a_worker_does_not_begin_with_limits_that_it_cannot_keep(options, text):

@@ -382,7 +382,7 @@ def test_threads_call_unique_tasks_too(app):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"unique": "fox"}, r"unique='fox'.* arguments .hare, amount"),
+        ({"unique": "fox"}, r"unique='fox'.* arguments \(hare, amount\)"),
         ({"unique_for": "a while"}, "unique_for must be a number of seconds"),
         ({"unique_for": 1e9}, "at most 604800"),
     ],

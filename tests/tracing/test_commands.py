@@ -42,7 +42,8 @@ def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
         found = json.loads(ctl("search_messages --field n=1 --json"))
         assert [(one["queue"], one["sequence"]) for one in found["messages"]] == [("orders", 2)]
         assert "QUEUE is missing" in ctl("search_messages --text n --delete", 2)
-        assert "only one of the" in ctl("search_messages orders --text n --delete --requeue", 2)
+        both = ctl("search_messages orders --text n --delete --requeue", 2)
+        assert "use only one of the options --move-to, --requeue and --delete" in both
         moved = ctl("search_messages orders --field n=1 --move-to parked")
         assert moved.endswith("1 of 3 messages match; 1 were moved\n")
         published, *_, summary = ctl("trace m1").splitlines()

@@ -318,7 +318,7 @@ async def test_without_tls_a_node_that_listens_off_loopback_does_not_join(
     async with trio.open_nursery() as nursery:
         at = await cluster.start(nursery)
         with pytest.raises(
-            Refused, match=rf"does not use TLS, .* replace {host} with 127"
+            Refused, match=rf"does not use TLS, .* replace {host} with 127\.0\.0\.1"
         ) as caught:
             await newcomer(at, tmp_path, listen_on=Address(host, 30002))
         nursery.cancel_scope.cancel()

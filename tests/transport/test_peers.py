@@ -326,7 +326,9 @@ async def test_the_newest_incarnation_is_remembered_while_its_node_is_down(
         older = Node(identity(2, incarnation=7), members=members)
         await start(nursery, older)
         with trio.fail_after(30):
-            while not any("is out of date" in reason(r) for r in caplog.records):
+            while not any(
+                "is out of date; perhaps it was copied" in reason(r) for r in caplog.records
+            ):
                 await trio.lowlevel.checkpoint()
         assert [("up", TWO), ("down", TWO)] == first.events
 
@@ -375,7 +377,9 @@ async def test_a_node_is_linked_when_it_becomes_a_member_and_not_after() -> None
 async def test_a_node_off_loopback_without_tls_does_not_listen() -> None:
     peers = Node(identity(1), listen=Address("0.0.0.0", 0)).peers
 
-    with pytest.raises(TransportError, match=r"needs TLS.*Give this node.*or listen on 127"):
+    with pytest.raises(
+        TransportError, match=r"needs TLS.*Give this node.*or listen on 127\.0\.0\.1"
+    ):
         await peers.run()
 
 
