@@ -59,8 +59,8 @@ def _summary(seen: RunSeen) -> list[str]:
         lines.append(f"Waiting in step {event.step}: {event.title}{until}")
     if seen.workers == 0 and seen.state in {"RUNNING", "PAUSED"}:
         lines.append(
-            "No running worker has this workflow. Start a worker that has it, and the run will "
-            "continue."
+            "No worker is available for this workflow. To continue the run, start a worker that "
+            "imports the workflow."
         )
     failed = [event for event in seen.events if event.stack]
     if seen.state != "SUCCESS" and failed:

@@ -89,7 +89,7 @@ export function Run({ names: [, vhost, workflow = "", id = ""], query }) {
         ${run.reason && html`<div class="failure"><strong>${textOf(run.reason.split("\n")[0])}</strong>
           ${run.reason.includes("\n") && html`<pre>${textOf(run.reason.slice(run.reason.indexOf("\n") + 1))}</pre>`}
           ${run.state === "PAUSED" && html`<p>Correct the code and restart the workers, or retry the run from an earlier step.</p>`}</div>`}
-        ${isOpen && run.workers === 0 && html`<p class="failure">No worker knows this workflow. Start one to continue the run.</p>`}
+        ${isOpen && run.workers === 0 && html`<p class="failure">No worker is available for this workflow. To continue the run, start a worker that imports the workflow.</p>`}
         <div class="buttons">
           ${isOpen && html`<${Signal} place=${place} waits=${run.waits_for} />`}
           ${run.state === "PAUSED" && html`<${Resume} place=${place} />`}

@@ -367,7 +367,7 @@ def _check_tls(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
             if any(is_any(address.host) or not address.port for address in announced):
                 wrong(
                     f"{section}.{key}",
-                    "clients are told to use this address; give a host and port that they can "
+                    "the node sends this address to clients; give a host and port that they can "
                     "connect to",
                 )
         if len(getattr(config.stream, key)) > 1:
