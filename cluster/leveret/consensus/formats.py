@@ -15,11 +15,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST: Final = 4
+NEWEST: Final = 5
 """1: the first release. 2: the catalog keeps the agreement, and each member's program. 3: it keeps
 runtime parameters, and which nodes have a copy of which group. 4: shards keep the chunks,
 stored offsets and consumer groups of the stream protocol, members apply early entries, and a
-new queue can prefer some shards. Shards also keep the notes of messages."""
+new queue can prefer some shards. Shards also keep the notes of messages. 5: members repair
+damaged records from each other."""
 
 
 @dataclass(frozen=True, slots=True)
