@@ -128,11 +128,17 @@ class DiskFaults:
     capacity_bytes: what fits; None is endless.
     sync_s: shortest and longest time that a sync takes.
     failing_syncs: so many of the next syncs fail with EIO.
+    hangs_until_s: a sync that begins before this time waits for it.
     """
 
     capacity_bytes: int | None = None
     sync_s: tuple[float, float] = (0.0005, 0.004)
     failing_syncs: int = 0
+    hangs_until_s: float = -math.inf
+
+    def draw_sync_end_s(self, rng: random.Random) -> float:
+        """Return when a sync that begins now will end."""
+        return max(trio.current_time(), self.hangs_until_s) + rng.uniform(*self.sync_s)
 
 
 class _Folder:
@@ -184,7 +190,7 @@ class _Folder:
         life.check()
         names = self._settled + len(self._changes)
         changes = file.changed if file is not None else 0
-        await trio.sleep(self.rng.uniform(*self.faults.sync_s))
+        await trio.sleep_until(self.faults.draw_sync_end_s(self.rng))
         self.end_sync(life, name, file, changes)
         if file is not None:
             return
@@ -225,6 +231,8 @@ class _Life:
 
 class SimulatedDisk:
     """A disk of one node in one of its lives. Time passes on trio's clock, in syncs only."""
+
+    blocked_s = 0.0
 
     def __init__(
         self,
@@ -373,7 +381,7 @@ class _SimulatedAppendFile:
         if not self._is_name_durable:
             return False
         folder = self._folder
-        end_s = trio.current_time() + folder.rng.uniform(*folder.faults.sync_s)
+        end_s = folder.faults.draw_sync_end_s(folder.rng)
         self._begun = self._file.changed, end_s
         self._waiting.deadline = end_s
         return True
@@ -391,6 +399,8 @@ class _SimulatedAppendFile:
 
     def has_synced(self) -> bool:
         if self._begun is None or self._folder.rng.random() < SLOWER_THAN_WORK:
+            return False
+        if trio.current_time() < self._folder.faults.hangs_until_s:
             return False
         (changes, _), self._begun = self._begun, None
         self._folder.end_sync(self._life, self._name, self._file, changes)

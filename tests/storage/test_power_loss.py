@@ -336,6 +336,10 @@ class CarelessDisk:
         return self._disk.free_bytes()
 
     @property
+    def blocked_s(self) -> float:
+        return 0.0
+
+    @property
     def is_short_of_files(self) -> bool:
         return self._disk.is_short_of_files
 

@@ -12,6 +12,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from time import monotonic  # noqa: TID251 - only the real disk uses it
 from typing import Protocol
 
 import trio
@@ -25,6 +26,9 @@ TEMPORARY = ".tmp"
 _IOV_MAX = 1024  # POSIX's and Linux's limit of buffers in one writev
 _SLICE_BYTES = 1 << 20
 _LOCK = "lock"
+_BLOCKED_S = 0.1
+"""A read or write that takes longer has waited for the disk, unless it moved very much data."""
+_BYTES_PER_S = 50 << 20
 
 
 class AppendFile(Protocol):
@@ -146,6 +150,10 @@ class Disk(Protocol):
     def is_short_of_files(self) -> bool:
         """Whether hardly a file more can be opened: what need not be open should be closed."""
 
+    @property
+    def blocked_s(self) -> float:
+        """How long slow reads and writes have blocked the event loop so far."""
+
 
 class RealDisk:
     """A folder of the operating system, held by one process at a time.
@@ -160,6 +168,7 @@ class RealDisk:
         self._lock_fd = _lock(self._folder / _LOCK)
         self._syncer = syncer if syncer is not None else pick_syncer(str(self._folder))
         self._descriptors = Descriptors()
+        self._blocked = _BlockedTime()
 
     def append_file(
         self, name: str, *, preallocate_bytes: int = 0, must_hold: bool = False
@@ -170,7 +179,7 @@ class RealDisk:
         except FileExistsError:
             fd = self._descriptors.open(path, os.O_RDWR)
             return _RealAppendFile(
-                fd, path, self._syncer, self._descriptors, size=os.fstat(fd).st_size
+                fd, path, self._syncer, self._descriptors, self._blocked, size=os.fstat(fd).st_size
             )
         if preallocate_bytes:
             try:
@@ -182,7 +191,7 @@ class RealDisk:
                 self._descriptors.close(fd)
                 os.unlink(path)
                 raise
-        return _RealAppendFile(fd, path, self._syncer, self._descriptors, size=0)
+        return _RealAppendFile(fd, path, self._syncer, self._descriptors, self._blocked, size=0)
 
     def _look_for_room(self, size: int) -> None:
         if self.free_bytes() < size:
@@ -190,7 +199,7 @@ class RealDisk:
 
     def read_file(self, name: str) -> ReadFile:
         fd = self._descriptors.open(self._folder / name, os.O_RDONLY)
-        return _RealReadFile(fd, self._descriptors)
+        return _RealReadFile(fd, self._descriptors, self._blocked)
 
     async def write_aside(self, name: str, buffers: Sequence[bytes]) -> None:
         path = self._path(name)
@@ -231,6 +240,10 @@ class RealDisk:
     def is_short_of_files(self) -> bool:
         return self._descriptors.are_scarce
 
+    @property
+    def blocked_s(self) -> float:
+        return self._blocked.total_s
+
     def close(self) -> None:
         """Let go of the folder and of the syncer."""
         self._syncer.close()
@@ -247,10 +260,29 @@ class RealDisk:
         return path
 
 
+class _BlockedTime:
+    """Sums up the time that reads and writes have waited for the disk."""
+
+    total_s = 0.0
+
+    def add(self, began_s: float, size: int) -> None:
+        waited_s = monotonic() - began_s - size / _BYTES_PER_S
+        if waited_s > _BLOCKED_S:
+            self.total_s += waited_s
+
+
 class _RealAppendFile:
     def __init__(
-        self, fd: int, path: Path, syncer: Syncer, descriptors: Descriptors, *, size: int
+        self,
+        fd: int,
+        path: Path,
+        syncer: Syncer,
+        descriptors: Descriptors,
+        blocked: _BlockedTime,
+        *,
+        size: int,
     ) -> None:
+        self._blocked = blocked
         self._fd = fd
         self._path = path
         self._syncer = syncer
@@ -264,7 +296,10 @@ class _RealAppendFile:
         return self._size
 
     def write(self, buffers: Sequence[bytes]) -> None:
-        self._size += _write_all(self._fd, buffers, self._size)
+        began_s = monotonic()
+        size = _write_all(self._fd, buffers, self._size)
+        self._size += size
+        self._blocked.add(began_s, size)
 
     async def sync(self) -> None:
         await _sync(self._syncer, self._fd, self._path)
@@ -300,12 +335,15 @@ class _RealAppendFile:
 
 
 class _RealReadFile:
-    def __init__(self, fd: int, descriptors: Descriptors) -> None:
+    def __init__(self, fd: int, descriptors: Descriptors, blocked: _BlockedTime) -> None:
         self._fd = fd
+        self._blocked = blocked
         self._descriptors = descriptors
 
     def read(self, offset: int, size: int) -> bytes:
+        began_s = monotonic()
         data = os.pread(self._fd, size, offset)
+        self._blocked.add(began_s, len(data))
         while len(data) < size:
             # A short read in mid-file needs a signal or a size beyond 2 GiB.
             more = os.pread(self._fd, size - len(data), offset + len(data))

@@ -181,6 +181,15 @@ class Journal:
         tail_bytes = 0 if self._tail is None else self._tail.room
         return tail_bytes + self._disk.free_bytes() - sum(map(_size, self._buffered))
 
+    @property
+    def disk_blocked_s(self) -> float:
+        """How long slow reads and writes have blocked the event loop so far."""
+        return self._disk.blocked_s
+
+    def probe(self) -> None:
+        """Write and sync a record that changes nothing, to see how long the disk takes."""
+        self.buffer([self.log(0).commit_record()])
+
     async def wait_durable(self, number: int) -> None:
         """Wait until the records up to `number` (as in `appended`) are durable.
 

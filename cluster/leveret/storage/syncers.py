@@ -28,6 +28,7 @@ import trio
 from leveret.storage.descriptors import SCARCE
 
 _PROBE_S = 5.0
+_CLOSE_S = 2.0
 _EVENTS_MAX = 64
 
 # include/uapi/linux/aio_abi.h
@@ -301,9 +302,9 @@ class ThreadSyncer:
         return False
 
     def close(self) -> None:
-        """End the thread; waits for the sync under way."""
+        """End the thread; waits for the sync under way, unless the disk hangs."""
         self._jobs.put(None)
-        self._thread.join()
+        self._thread.join(_CLOSE_S)
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:

@@ -58,6 +58,10 @@ class MemoryDisk:
         return ROOM_BYTES
 
     @property
+    def blocked_s(self) -> float:
+        return 0.0
+
+    @property
     def is_short_of_files(self) -> bool:
         return False
 
