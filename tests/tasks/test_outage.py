@@ -5,7 +5,8 @@ import trio
 
 from leveret.broker.queues.intake import Intake
 from leveret.client import ConnectionClosed
-from leveret.tasks import App, link
+from leveret.tasks import App
+from leveret.tasks.endpoint import sender
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 
@@ -59,23 +60,23 @@ async def test_a_worker_that_starts_meanwhile_waits_for_its_end(autojump_clock):
                 assert 5 == await (await app.call_async(app.tasks["add"].s(2, 3)))
 
 
-@pytest.mark.parametrize("function", ["declare", "_declare_box"])
+@pytest.mark.parametrize("name", ["celery", "celery.results"])
 def test_a_call_goes_on_when_the_broker_had_no_majority_for_its_queue(
-    leveret_blocking_broker, monkeypatch, function
+    leveret_blocking_broker, monkeypatch, name
 ):
-    ask, asked = getattr(link, function), []
+    ask, asked = sender.queue_steps, []
 
-    def refuse_once(*args):
-        asked.append(args)
-        if len(asked) == 1:
+    def refuse_once(queue):
+        asked.append(queue.name)
+        if queue.name == name and asked.count(name) == 1:
             raise ConnectionClosed("506 RESOURCE_ERROR", reply_code=506)
-        return ask(*args)
+        return ask(queue)
 
-    monkeypatch.setattr(link, function, refuse_once)
+    monkeypatch.setattr(sender, "queue_steps", refuse_once)
     with farm(leveret_blocking_broker.url) as app:
         app.send_task("add", (2, 3))
 
-    assert len(asked) > 1
+    assert asked.count(name) == 2
 
 
 async def test_a_worker_stops_though_its_broker_is_gone(leveret_broker, autojump_clock):

@@ -11,7 +11,8 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from types import CoroutineType
+from typing import Any, Final, NoReturn
 
 import trio
 
@@ -126,11 +127,22 @@ def run_plainly(task: Runnable[..., Any, Any], request: Request) -> Ended:
             entry = task.entry
             request.is_entering = entry is task
             value = entry(*request.args, **request.kwargs)
+            if type(value) is CoroutineType and not request.is_eager:
+                _refuse_coroutine(value)
         except BaseException as error:
             if _is_for_others(request, error):
                 raise
             return _told(task, request, _raised(task, request, error, begun))
         return _told(task, request, _returned(task, request, value, begun))
+
+
+def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:
+    """Fail a task that would otherwise count as done without having run."""
+    coroutine.close()
+    raise TypeError(
+        f"the task returned the coroutine {coroutine.__qualname__}() without running it. Write "
+        "the task, and every decorator's wrapper around it, with async def"
+    )
 
 
 async def run_async(task: Runnable[..., Any, Any], request: Request) -> Ended:

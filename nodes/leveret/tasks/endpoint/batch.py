@@ -44,7 +44,7 @@ class Batch:
     def lots(self) -> Iterator[None]:
         """Have `messages` be one lot after the other, of `LOT_MAX` at most."""
         whole = self.messages
-        for start in range(0, len(whole), LOT_MAX):
+        for start in range(0, len(whole) or bool(self.queues), LOT_MAX):
             self.messages = whole[start : start + LOT_MAX]
             if len(whole) > LOT_MAX:
                 _set_delays(self.messages)

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -20,9 +20,7 @@ from leveret.client import (
     ClientError,
     ConnectionClosed,
     ConnectionLost,
-    PreconditionFailed,
     TimedOut,
-    Unroutable,
 )
 from leveret.client import Queue as DeclaredQueue
 from leveret.client.blocking import Channel, Connection, Message, connect
@@ -34,47 +32,27 @@ from leveret.tasks.routing import Exchange, Queue
 from .awaiting import in_thread, in_time
 from .batch import Batch, Outgoing
 from .postbox import PREFETCH, REPLIES, STREAM, Marks, Postbox, Settling, greeting
+from .sender import Sender, exchange_steps, is_mandatory, not_taken, postbox_steps, queue_steps
 from .shortcut import Shortcut, storing_s
-from .steps import Steps, follow
+from .steps import Steps, StepsTo, follow
 
 log = logging.getLogger("leveret.tasks.link")
 
 T = TypeVar("T")
 AGAIN_S: Final = 0.5
 """Before the broker is asked again."""
-TRIES: Final = 2
-"""A queue that was deleted meanwhile is declared again, once."""
-
-
 TOGETHER_MAX: Final = 100
 """Messages that are written in one piece; more would hold up other threads' calls."""
 
 
 def declare(channel: Channel, queue: Queue) -> DeclaredQueue:
     """Make a queue with its exchange and binding, as Celery does."""
-    made = channel.declare_queue(
-        queue.name,
-        durable=queue.durable,
-        exclusive=queue.exclusive,
-        auto_delete=queue.auto_delete,
-        arguments=queue.arguments,
-    )
-    for one in queue.all_bindings:
-        if not one.exchange.no_declare:
-            declare_exchange(channel, one.exchange)
-        channel.bind_queue(queue.name, one.exchange.name, one.routing_key, arguments=one.arguments)
-    return made
+    return follow(queue_steps(queue), channel)
 
 
 def declare_exchange(channel: Channel, exchange: Exchange) -> None:
     """Make an exchange."""
-    channel.declare_exchange(
-        exchange.name,
-        exchange.type,
-        durable=exchange.durable,
-        auto_delete=exchange.auto_delete,
-        arguments=exchange.arguments,
-    )
+    follow(exchange_steps(exchange), channel)
 
 
 class Link:
@@ -94,7 +72,7 @@ class Link:
         self._pid = os.getpid()
         self._connection: Connection | None = None
         self._channel: Channel | None = None
-        self._declared: set[str] = set()
+        self._sender = Sender()
         self._given_up: int | None = None
         """The outage, by how many were before, for which a call has waited its whole time."""
         self._results: tuple[Shortcut, Channel] | None = None
@@ -114,7 +92,7 @@ class Link:
             with self._lock:
                 if self._connection is connection:
                     self._connection = self._channel = self._results = None
-                    self._declared.clear()
+                    self._sender = Sender()
         elif now.recoveries == self._given_up:
             # Who calls again and again must neither be held up each time nor fill the memory.
             raise OperationalError(
@@ -165,7 +143,7 @@ class Link:
         with self._lock:
             connection = self._connection
             self._connection = self._channel = self._results = None
-            self._declared.clear()
+            self._sender = Sender()
         if connection is not None:
             connection.close()
 
@@ -190,29 +168,17 @@ class Link:
 
     def _is_ready(self, batch: Batch) -> bool:
         """Whether nothing has to be declared, or connected to, before a batch can leave."""
-        if self._channel is None or self._pid != os.getpid() or batch.queues:
-            return False
-        for outgoing in batch.messages:
-            if outgoing.queue is not None and outgoing.queue.name not in self._declared:
-                return False
-        return True
+        is_open = self._channel is not None and self._pid == os.getpid()
+        return is_open and self._sender.is_ready(batch)
 
     def _prepare(self, batch: Batch) -> None:
         channel = self._open()
         with self._lock:
-            for queue in batch.queues:
-                self._with_majority(partial(declare, channel, queue)).forget()
-            batch.queues.clear()
-            for outgoing in batch.messages:
-                wanted = outgoing.queue
-                if wanted is None or wanted.name in self._declared:
-                    continue
-                if wanted.alias and wanted.exchange is not None:
-                    # The queues are the workers' own.
-                    self._with_majority(partial(declare_exchange, channel, wanted.exchange))
-                else:
-                    self._with_majority(partial(declare, channel, wanted))
-                self._declared.add(wanted.name)
+            for steps in self._sender.declarations(batch):
+                self._declare(channel, steps)
+
+    def _declare(self, channel: Channel, steps: Callable[[], StepsTo[object]]) -> None:
+        self._with_majority(lambda: follow(steps(), channel))
 
     def _publish(self, batch: Batch) -> list[tuple[Outgoing, Future[None]]]:
         """Have messages leave, many at a time; return each with its confirm."""
@@ -236,7 +202,7 @@ class Link:
                         outgoing.routing_key,
                         exchange=outgoing.exchange,
                         properties=outgoing.properties,
-                        mandatory=outgoing.queue is not None and not outgoing.exchange,
+                        mandatory=is_mandatory(outgoing),
                         declare=outgoing.declare,
                     )
                     sent.append((outgoing, done))
@@ -251,65 +217,39 @@ class Link:
             OperationalError: it has not, in time.
         """
         for _ in batch.lots():
-            self._send_lot(batch)
-
-    def _send_lot(self, batch: Batch) -> None:
-        self._look()
-        for _ in range(TRIES):
+            self._look()
             sent: list[tuple[Outgoing, Future[None]]] = []
             try:
-                if not self._is_ready(batch):
-                    self._prepare(batch)
-                sent = self._publish(batch)
-                batch.messages = [
-                    outgoing for outgoing, done in sent if self._has_no_queue(outgoing, done)
-                ]
+                for attempt in self._sender.attempts(batch):
+                    if not self._is_ready(batch):
+                        self._prepare(batch)
+                    sent = self._publish(batch)
+                    attempt.errors = [done.exception(self._timeout_s) for _, done in sent]
             except (ClientError, TimeoutError) as error:
-                _give_up(sent)
                 raise self._refused(error) from error
-            if not batch.messages:
-                return
-        name = batch.messages[0].routing_key
-        raise OperationalError(
-            f"could not send the task, because the queue {name!r} keeps disappearing. Check "
-            "whether another program deletes it, or whether it expires too soon"
-        )
+            finally:
+                _give_up(sent)
 
     async def send_async(self, batch: Batch) -> None:
         """Do as `send`, in a task of trio or asyncio."""
         for _ in batch.lots():
-            await self._send_lot_async(batch)
+            self._look()
+            sent: list[tuple[Outgoing, Future[None]]] = []
+            try:
+                for attempt in self._sender.attempts(batch):
+                    if not self._is_ready(batch):
+                        await in_thread(partial(self._prepare, batch))
+                    sent = self._publish(batch)
+                    for _, done in sent:
+                        with suppress(ClientError):
+                            await in_time(done, self._timeout_s)
+                        attempt.errors.append(done.exception(0))
+            except (ClientError, TimeoutError) as error:
+                raise self._refused(error) from error
+            finally:
+                _give_up(sent)
 
-    async def _send_lot_async(self, batch: Batch) -> None:
-        self._look()
-        if not self._is_ready(batch):
-            await in_thread(lambda: self._send_lot(batch))
-            return
-        sent = self._publish(batch)
-        batch.messages = []
-        try:
-            for outgoing, done in sent:
-                try:
-                    await in_time(done, self._timeout_s)
-                except Unroutable:
-                    self._declared.discard(outgoing.routing_key)
-                    batch.messages.append(outgoing)
-        except (ClientError, TimeoutError) as error:
-            _give_up(sent)
-            raise self._refused(error) from error
-        if batch.messages:
-            await in_thread(lambda: self._send_lot(batch))
-
-    def _has_no_queue(self, outgoing: Outgoing, done: Future[None]) -> bool:
-        """Wait for a confirm; whether the message came back since its queue was deleted."""
-        try:
-            done.result(self._timeout_s)
-        except Unroutable:
-            self._declared.discard(outgoing.routing_key)
-            return True
-        return False
-
-    def _refused(self, error: Exception) -> OperationalError:
+    def _refused(self, error: ClientError | TimeoutError) -> OperationalError:
         connection = self._connection
         if (
             isinstance(error, TimeoutError | TimedOut)
@@ -345,7 +285,7 @@ class Link:
         """
         channel, shortcut = self.channel(), Shortcut(take)
         try:
-            self._with_majority(partial(_declare_box, channel, postbox))
+            self._declare(channel, partial(postbox_steps, postbox))
             name, options = postbox.queue.name, postbox.consume
             deliveries = self._with_majority(
                 lambda: channel.consume(name, prefetch=PREFETCH, **options)
@@ -406,25 +346,7 @@ class Link:
                             yield message
 
 
-def not_taken(error: Exception, timeout_s: float) -> OperationalError:
-    """Return what a caller hears if the broker did not take his call."""
-    reason = str(error)
-    if isinstance(error, TimeoutError | TimedOut):
-        reason = f"no answer within {timeout_s:g} s (task_publish_timeout)"
-    return OperationalError(f"the broker did not accept the task: {reason}")
-
-
 def _give_up(sent: Sequence[tuple[Outgoing, Future[None]]]) -> None:
-    """Have none of a call's messages sent again: who called is told that it failed."""
+    """Cancel the unconfirmed publishes, so that they aren't resent after the caller has left."""
     for _, done in sent:
         done.cancel()
-
-
-def _declare_box(channel: Channel, postbox: Postbox) -> None:
-    try:
-        declare(channel, postbox.queue)
-    except PreconditionFailed:
-        if not postbox.is_stream:
-            raise
-        # Another app keeps results for another time.
-        channel.declare_queue(postbox.queue.name, passive=True)

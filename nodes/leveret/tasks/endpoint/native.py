@@ -17,16 +17,14 @@ from leveret.client import (
     ClientError,
     ConnectFailed,
     ConnectionClosed,
-    PreconditionFailed,
     PublishRefused,
-    Unroutable,
     connect,
 )
 from leveret.tasks.message import AGAIN
 
 from .beside import nursery_beside
-from .link import not_taken
 from .postbox import PREFETCH, REPLIES, STREAM, Settling, greeting
+from .sender import Sender, is_mandatory, not_taken, postbox_steps, queue_steps
 from .shortcut import Shortcut
 from .steps import follow_async
 
@@ -37,11 +35,11 @@ if TYPE_CHECKING:
     from leveret.client import Channel, Connection
     from leveret.client import Queue as DeclaredQueue
     from leveret.client.core.message import BaseMessage
-    from leveret.tasks.routing import Exchange, Queue
+    from leveret.tasks.routing import Queue
 
     from .batch import Batch, Outgoing
     from .postbox import Postbox
-    from .steps import Steps
+    from .steps import Steps, StepsTo
 
     Connect = Callable[..., AbstractAsyncContextManager[Connection]]
     """Connects as `leveret.client.connect`."""
@@ -56,31 +54,7 @@ AGAIN_MAX_S: Final = 30.0
 
 async def declare(channel: Channel, queue: Queue) -> DeclaredQueue:
     """Make a queue with its exchange and binding, as Celery does."""
-    made = await channel.declare_queue(
-        queue.name,
-        durable=queue.durable,
-        exclusive=queue.exclusive,
-        auto_delete=queue.auto_delete,
-        arguments=queue.arguments,
-    )
-    for one in queue.all_bindings:
-        if not one.exchange.no_declare:
-            await declare_exchange(channel, one.exchange)
-        await channel.bind_queue(
-            queue.name, one.exchange.name, one.routing_key, arguments=one.arguments
-        )
-    return made
-
-
-async def declare_exchange(channel: Channel, exchange: Exchange) -> None:
-    """Make an exchange."""
-    await channel.declare_exchange(
-        exchange.name,
-        exchange.type,
-        durable=exchange.durable,
-        auto_delete=exchange.auto_delete,
-        arguments=exchange.arguments,
-    )
+    return await follow_async(queue_steps(queue), channel)
 
 
 def is_over(connection: Connection) -> bool:
@@ -142,7 +116,7 @@ class TrioLink:
         connection.mark_resent(AGAIN)
         self.connection = connection
         self.channel = channel
-        self._declared: set[str] = set()
+        self._sender = Sender()
         self._results: tuple[Shortcut, Callable[[], None]] | None = None
         """How results come, if they are in a stream, and what sends another greeting."""
         self._token = trio.lowlevel.current_trio_token()
@@ -206,13 +180,15 @@ class TrioLink:
 
     async def declare(self, queue: Queue) -> None:
         """Make a queue, unless this link has."""
-        if queue.name not in self._declared:
-            await with_majority(self.connection, partial(declare, self.channel, queue))
-            self._declared.add(queue.name)
+        for steps in self._sender.queue_declarations(queue):
+            await self._declare(steps)
+
+    async def _declare(self, steps: Callable[[], StepsTo[object]]) -> None:
+        await with_majority(self.connection, lambda: follow_async(steps(), self.channel))
 
     def forget(self, queue: Queue) -> None:
         """Have a queue that was deleted declared again when it is needed."""
-        self._declared.discard(queue.name)
+        self._sender.forget(queue)
 
     async def send(self, batch: Batch, channel: Channel | None = None) -> None:
         """Publish messages, and return when the broker has all of them.
@@ -223,58 +199,32 @@ class TrioLink:
             PublishRefused: it does not take those that are left in the batch, for now.
             ClientError: it does not take them.
         """
-        for queue in batch.queues:
-            made = await with_majority(self.connection, partial(declare, self.channel, queue))
-            made.forget()
-        batch.queues.clear()
-        for outgoing in batch.messages:
-            wanted = outgoing.queue
-            if wanted is None:
-                continue
-            if outgoing.declare is not None:
-                name, arguments = outgoing.routing_key, outgoing.declare
-                make = partial(self.channel.declare_queue, name, arguments=arguments)
-                (await with_majority(self.connection, make)).forget()
-            if not wanted.alias or wanted.exchange is None:
-                await self.declare(wanted)
-            elif wanted.alias not in self._declared:  # the queues are the workers' own
-                again = partial(declare_exchange, self.channel, wanted.exchange)
-                await with_majority(self.connection, again)
-                self._declared.add(wanted.alias)
-        refused: list[tuple[Outgoing, PublishRefused]] = []
+        refused: list[Outgoing] = []
+        refusal: PublishRefused | None = None
         for _ in batch.lots():
-            refused += await self._publish(batch.messages, channel or self.channel)
-        batch.messages = [outgoing for outgoing, _ in refused]
-        if refused:
-            raise refused[0][1]
+            try:
+                for attempt in self._sender.attempts(batch):
+                    for steps in self._sender.declarations(batch):
+                        await self._declare(steps)
+                    attempt.errors += await self._publish(attempt.messages, channel or self.channel)
+            except PublishRefused as error:
+                refusal = refusal or error
+                refused += batch.messages
+        batch.messages = refused
+        if refusal is not None:
+            raise refusal
 
     async def _publish(
         self, messages: Sequence[Outgoing], channel: Channel
-    ) -> list[tuple[Outgoing, PublishRefused]]:
-        """Publish a lot of messages; return those that the broker does not take for now."""
-        errors = await channel.publish_all(
-            (
-                outgoing.exchange,
-                outgoing.routing_key,
-                outgoing.properties,
-                outgoing.body,
-                outgoing.queue is not None and not outgoing.exchange,
-            )
-            for outgoing in messages
+    ) -> list[ClientError | None]:
+        for one in messages:
+            if one.declare is not None:
+                make = partial(self.channel.declare_queue, one.routing_key, arguments=one.declare)
+                (await with_majority(self.connection, make)).forget()
+        return await channel.publish_all(
+            (one.exchange, one.routing_key, one.properties, one.body, is_mandatory(one))
+            for one in messages
         )
-        refused: list[tuple[Outgoing, PublishRefused]] = []
-        for outgoing, error in zip(messages, errors, strict=True):
-            if isinstance(error, Unroutable) and outgoing.queue is not None:
-                # The queue was deleted meanwhile.
-                await declare(channel, outgoing.queue)
-                await channel.publish(
-                    outgoing.body, outgoing.routing_key, properties=outgoing.properties
-                )
-            elif isinstance(error, PublishRefused):
-                refused.append((outgoing, error))
-            elif error is not None:
-                raise error
-        return refused
 
     async def consume(
         self,
@@ -294,7 +244,7 @@ class TrioLink:
         async def consume() -> None:
             nonlocal is_told
             async with self.connection.channel() as channel, nursery_beside() as nursery:
-                await _declare_box(channel, postbox)
+                await follow_async(postbox_steps(postbox), channel)
                 name, settle = postbox.queue.name, Settling(postbox)
                 async with channel.consume(name, prefetch=PREFETCH, **options) as deliveries:
                     if postbox.is_stream:
@@ -328,13 +278,3 @@ async def _take_answers(
         with suppress(ClientError):  # who takes the results of the stream hears of it
             async for message in answers:
                 shortcut.came(message)
-
-
-async def _declare_box(channel: Channel, postbox: Postbox) -> None:
-    try:
-        await declare(channel, postbox.queue)
-    except PreconditionFailed:
-        if not postbox.is_stream:
-            raise
-        # Another app keeps results for another time.
-        await channel.declare_queue(postbox.queue.name, passive=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value
@@ -20,11 +20,13 @@ if TYPE_CHECKING:
 
 SLEEP: Final = "sleep"
 """The step that asks nothing, for so many `seconds`."""
-Step: TypeAlias = "tuple[str | Callable[..., Any], dict[str, Any]]"
-Steps: TypeAlias = "Generator[Step, Any, str | None]"
+Step: TypeAlias = tuple[str | Callable[..., Any], dict[str, Any]]
+T = TypeVar("T")
+StepsTo: TypeAlias = Generator[Step, Any, T]
+Steps: TypeAlias = StepsTo[str | None]
 
 
-def follow(steps: Steps, channel: blocking.Channel) -> str | None:
+def follow(steps: StepsTo[T], channel: blocking.Channel) -> T:
     """Go through steps in a thread; return what comes of them.
 
     Raises:
@@ -35,7 +37,7 @@ def follow(steps: Steps, channel: blocking.Channel) -> str | None:
         try:
             verb, options = answer.send(steps)
         except StopIteration as end:
-            found: str | None = end.value
+            found: T = end.value
             return found
         try:
             if verb == SLEEP:
@@ -47,14 +49,14 @@ def follow(steps: Steps, channel: blocking.Channel) -> str | None:
             answer = Error(error)
 
 
-async def follow_async(steps: Steps, channel: Channel) -> str | None:
+async def follow_async(steps: StepsTo[T], channel: Channel) -> T:
     """Do as `follow`, in a task of trio."""
     answer: Outcome[Any] = Value(None)
     while True:
         try:
             verb, options = answer.send(steps)
         except StopIteration as end:
-            found: str | None = end.value
+            found: T = end.value
             return found
         try:
             if verb == SLEEP:
