@@ -418,6 +418,8 @@ class FakeConnection:
             self.write(number, spec.ChannelOpenOk())
             return
         if channel is None:
+            if isinstance(method, spec.ChannelClose):  # it has crossed with our own
+                self.write(number, spec.ChannelCloseOk())
             return
         match method:
             case spec.ChannelClose():

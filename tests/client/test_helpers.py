@@ -166,20 +166,20 @@ async def test_the_log_says_why_a_message_was_not_handled(
     caplog.set_level(logging.WARNING, "leveret.client")
     cluster = FakeCluster()
 
-    def handle(value: object, message: Message) -> None:
-        """It should have been written with `async def`."""
+    async def handle(value: object, message: Message) -> None:
+        raise TypeError("no carrots")
 
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         await channel.publish(b"x", "q")
         with trio.move_on_after(0.5):
-            await Consumer(connection, "q", handle).run()  # type: ignore[arg-type]
+            await Consumer(connection, "q", handle).run()
 
     [record] = caplog.records
     assert record.getMessage().startswith(
         "could not process a message from the queue 'q' (attempt 1): TypeError"
     )
-    assert "Write the handler with async def" in record.getMessage()
+    assert "no carrots" in record.getMessage()
 
 
 async def test_a_failed_message_comes_again_later_and_others_are_not_held_up(

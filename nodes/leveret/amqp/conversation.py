@@ -95,6 +95,10 @@ class Conversation:
         """Channels that are open or closing."""
         return len(self._channels)
 
+    def has_channel(self, number: int) -> bool:
+        """Whether a channel number is in use: it stays so until both sides have closed it."""
+        return number in self._channels
+
     # One frame
 
     def _frame(self, kind: int, channel: int, payload: bytes) -> Event | None:

@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
+from functools import partial
 from typing import Self
 
 import trio
 
-from leveret.amqp import Properties, spec
+from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
 from . import tracing
+from .callbacks import check_sync
 from .core.consumer import PREFETCH, consume_arguments
 from .core.content import Body, octets_of, template_of
 from .core.requests import REPLY_QUEUE, answer_to
@@ -295,6 +297,8 @@ class Channel(Declarations):
                 "channel.publisher() needs a channel with confirms turned on. Open the channel "
                 "with connection.channel(confirms=True)"
             )
+        if on_settled is not None:
+            check_sync(on_settled, "on_settled")
         return Publisher(
             self,
             routing_key=routing_key,
@@ -374,9 +378,7 @@ class Channel(Declarations):
             >>> trio.run(main)
             None
         """
-        method = spec.BasicGet(queue=name_of(queue), no_ack=no_ack)
-        call = self._core.ask(method, (spec.BasicGetOk, spec.BasicGetEmpty))
-        answer = await wait_for(call)
+        answer = await self._done(partial(self._core.get, name_of(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
 

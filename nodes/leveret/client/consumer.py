@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from . import tracing
+from .callbacks import USE_BLOCKING, check_callable, check_finished
 from .channel import Channel
 from .connection import Connection
-from .errors import ClientError, NotFound
+from .errors import ClientError, Misuse, NotFound
 from .handling import (
     ConsumerFace,
     ConsumerStatistics,
@@ -26,7 +27,7 @@ from .handling import (
 )
 from .message import Message
 
-Handler = Callable[[object, Message], Awaitable[None]]
+Handler = Callable[[object, Message], Awaitable[object]]
 
 
 class Consumer(ConsumerFace[Connection, Handler]):
@@ -52,6 +53,9 @@ class Consumer(ConsumerFace[Connection, Handler]):
     """
 
     def _set_up(self) -> None:
+        check_callable(self._handler, "the handler")
+        self._misuse: Misuse | None = None
+        self._consuming = trio.CancelScope()
         self._slots = trio.Semaphore(self._concurrency)
         self._stopping = trio.Event()
 
@@ -63,6 +67,8 @@ class Consumer(ConsumerFace[Connection, Handler]):
 
         Raises:
             ClientError: the queue is missing or was deleted, or the connection is closed.
+            Misuse: the handler is not async, or returned an awaitable. Its message returns to
+                the queue.
 
         Example:
             >>> async def main() -> None:
@@ -77,6 +83,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
             404
         """
         self._stopping = trio.Event()
+        self._misuse, self._consuming = None, trio.CancelScope()
         failure: ClientError | None = None
         async with self._connection.channel() as channel:
             await self._prepare(channel)
@@ -84,13 +91,14 @@ class Consumer(ConsumerFace[Connection, Handler]):
             async with trio.open_nursery() as nursery:
                 handlings = await nursery.start(self._shelter, shelter)
                 try:
-                    await self._consume(channel, handlings)
+                    with self._consuming:
+                        await self._consume(channel, handlings)
                 except ClientError as error:
                     failure = error  # raised outside, where no nursery puts it into a group
                 finally:
                     self._stopping.set()
                     shelter.deadline = trio.current_time() + self._drain_s
-        if failure is not None:
+        if failure := failure or self._misuse:
             raise failure
 
     async def _prepare(self, channel: Channel) -> None:
@@ -143,7 +151,14 @@ class Consumer(ConsumerFace[Connection, Handler]):
     async def _handle(self, channel: Channel, message: Message) -> None:
         """Handle one message and settle it."""
         try:
+            if self._misuse is not None:
+                return
             error = await self._attempt(message)
+        except Misuse as misuse:
+            # Retrying wouldn't help. The message returns to its queue when the channel closes.
+            self._misuse = misuse
+            self._consuming.cancel()
+            return
         finally:
             self._slots.release()
         try:
@@ -166,24 +181,24 @@ class Consumer(ConsumerFace[Connection, Handler]):
             log_unsettled(self._queue, failed)
 
     async def _attempt(self, message: Message) -> Exception | None:
-        """Run the handler; what it raised."""
+        """Run the handler; what it raised. Raises Misuse if it is of the wrong kind."""
         try:
             value = value_of(message, self._serializers)
         except Undecodable as error:
             return error
         try:
             with tracing.processing(message, self._queue):
-                handling = self._handler(value, message)
-                if not isinstance(handling, Awaitable):
-                    result_type = type(handling).__name__
-                    raise TypeError(  # noqa: TRY301 - as whatever a handler raises
-                        f"the handler is not async: it returned a {result_type}, which cannot be "
-                        "awaited. Write the handler with async def, or use "
-                        "leveret.client.blocking.Consumer"
-                    )
-                await handling
+                handling: object = self._handler(value, message)
+                result = await handling if isinstance(handling, Awaitable) else None
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried
             return error
+        if not isinstance(handling, Awaitable):
+            raise Misuse(
+                f"the handler is not async: it returned a {type(handling).__name__}, which cannot "
+                f"be awaited. {USE_BLOCKING}"
+            )
+        if result is not None:
+            check_finished(result, "Add the missing await")
         return None
 
     async def _try_again(self, channel: Channel, message: Message, failures: int) -> None:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+import trio
+
 from leveret.amqp import spec
 from leveret.amqp.fields import Long, Value
 
@@ -20,13 +22,12 @@ from .waiting import wait_for
 if TYPE_CHECKING:
     from leveret.amqp import Method
 
+    from .core.asked import Call
     from .core.channel import ChannelCore
-    from .core.outcome import Outcome
     from .traffic import Traffic
 
 
 M = TypeVar("M", bound="Method")
-T = TypeVar("T")
 
 
 class Asking:
@@ -54,8 +55,13 @@ class Asking:
         assert isinstance(value, answer)
         return value
 
-    async def _done(self, begin: Callable[[], Outcome[T]]) -> T:
-        return await wait_for(begin())
+    async def _done(self, begin: Callable[[], Call]) -> object:
+        call = begin()
+        try:
+            return await wait_for(call)
+        except trio.Cancelled:
+            self._core.give_up(call)
+            raise
 
     async def set_prefetch(self, count: int) -> None:
         """Limit what all consumers of the channel together hold unacknowledged; 0 for no limit.

@@ -10,6 +10,7 @@ import trio
 
 from leveret.amqp.fields import Table
 
+from .callbacks import check_sync
 from .core.consumer import UNACKED_AHEAD_MAX, ConsumerCore
 from .declarations import Asking
 from .errors import ClientError, Misuse, again
@@ -174,6 +175,7 @@ class Deliveries:
             >>> trio.run(main)
             b'one'
         """
+        check_sync(take, "take")
         consumer = self._consumer or await self._start()
 
         def look() -> None:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 class ResultBase:
     """The base of all results."""
 
+    _await_is_optional = True  # so a consumer's handler may return it
+
     parent: AnyResult | None = None
     """The result of the task before, in a chain."""
     app: App

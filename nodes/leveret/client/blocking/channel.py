@@ -60,10 +60,12 @@ class Channel(Declarations):
                 return
             closing = core.close()
             connection._flush()
-        with suppress(ClientError):
-            connection._wait(closing, CLOSE_WITHIN_S)
-        with connection._lock:
-            core.abandon()
+        try:
+            with suppress(ClientError):
+                connection._wait(closing, CLOSE_WITHIN_S)
+        finally:
+            with connection._lock:
+                core.abandon()
 
     # Publishing
 
@@ -304,9 +306,7 @@ class Channel(Declarations):
             ...     print(channel.get("empty"))
             None
         """
-        method = spec.BasicGet(queue=name_of(queue), no_ack=no_ack)
-        replies = (spec.BasicGetOk, spec.BasicGetEmpty)
-        answer = self._call(partial(self._core.ask, method, replies))
+        answer = self._call(partial(self._core.get, name_of(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
 

@@ -175,7 +175,12 @@ class Connection(Traffic):
                 publisher=publisher,
             )
             self._flush()
-        self._wait(core.opened)
+        try:
+            self._wait(core.opened)
+        except BaseException:
+            with self._lock:  # the broker may still open it
+                core.close()
+            raise
         return Channel(self, core)
 
     def update_secret(self, secret: str, reason: str = "") -> None:

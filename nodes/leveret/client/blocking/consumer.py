@@ -17,6 +17,7 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeVar
 
 from leveret.client import tracing
+from leveret.client.callbacks import USE_TRIO, check_finished, check_sync
 from leveret.client.errors import ClientError, NotFound
 from leveret.client.handling import (
     ConsumerFace,
@@ -35,7 +36,7 @@ from .connection import Connection
 from .deliveries import Deliveries
 from .message import Message
 
-Handler = Callable[[object, Message], None]
+Handler = Callable[[object, Message], object]
 
 
 T = TypeVar("T")
@@ -62,6 +63,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
     """
 
     def _set_up(self) -> None:
+        check_sync(self._handler, "the handler", USE_TRIO)
         self._ends: SimpleQueue[BaseException | None] = SimpleQueue()
         """Why `run` ends; None for `stop`."""
         self._counting = threading.Lock()
@@ -76,6 +78,7 @@ class Consumer(ConsumerFace[Connection, Handler]):
 
         Raises:
             ClientError: the queue is missing or was deleted, or the connection is closed.
+            Misuse: the handler returned an awaitable. Its message returns to the queue.
             BaseException: what a handler raised that is no Exception, such as SystemExit.
 
         Example:
@@ -177,9 +180,11 @@ class Consumer(ConsumerFace[Connection, Handler]):
             return error
         try:
             with tracing.processing(message, self._queue):
-                self._handler(value, message)
+                result = self._handler(value, message)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, it is retried
             return error
+        if result is not None:
+            check_finished(result, USE_TRIO)
         return None
 
     def _settle(

@@ -11,8 +11,8 @@ from leveret.client import declarations as trio_face
 
 if TYPE_CHECKING:
     from leveret.amqp import Method
+    from leveret.client.core.asked import Call
     from leveret.client.core.channel import ChannelCore
-    from leveret.client.core.outcome import Outcome
 
     from .traffic import Traffic
 
@@ -63,16 +63,21 @@ class Asking:
         self._connection = connection
         self._core = core
 
-    def _call(self, begin: Callable[[], Outcome[T]]) -> T:
+    def _call(self, begin: Callable[[], Call]) -> object:
         connection = self._connection
         with connection._lock:
             call = begin()
             connection._flush()
-        return connection._wait(call)
+        try:
+            return connection._wait(call)
+        except BaseException:
+            with connection._lock:
+                self._core.give_up(call)
+            raise
 
     # As in the trio face, for the calls that are written for both; these never suspend.
 
-    async def _done(self, begin: Callable[[], Outcome[T]]) -> T:
+    async def _done(self, begin: Callable[[], Call]) -> object:
         return self._call(begin)
 
     async def _ask(self, method: Method, answer: type[M]) -> M:

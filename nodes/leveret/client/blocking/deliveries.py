@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Self
 
+from leveret.client.callbacks import check_sync
 from leveret.client.core.consumer import ConsumerCore
 from leveret.client.errors import ClientError, again
 from leveret.client.face import CLOSE_WITHIN_S
@@ -168,6 +169,8 @@ class Deliveries:
             ...     came.wait(10)
             True
         """
+        check_sync(take, "take")
+        check_sync(ended, "ended")
         core = self._core
 
         def look() -> None:

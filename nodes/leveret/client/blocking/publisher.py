@@ -113,9 +113,10 @@ class Publisher(PublisherFace[Asking]):
             if self.in_flight <= in_flight:
                 return
             self._wakes_at = in_flight
+            # An earlier wait that gave up may have been woken too late.
+            self._woken = threading.Semaphore(0)
         limit_s = self._connection.timeout_s
         if not self._woken.acquire(timeout=None if limit_s == float("inf") else limit_s):
-            self._wakes_at = -1
             raise TimedOut(f"{self.in_flight} messages were not confirmed within {limit_s:g} s")
 
     def _settled(self, pending: Outcome[None]) -> None:

@@ -26,7 +26,7 @@ class Call(Outcome[object]):
     is_own: the channel asks it by itself, anew in each incarnation.
     """
 
-    __slots__ = ("done", "is_own", "is_repeatable", "method", "replies", "written")
+    __slots__ = ("done", "is_abandoned", "is_own", "is_repeatable", "method", "replies", "written")
 
     def __init__(
         self,
@@ -44,6 +44,8 @@ class Call(Outcome[object]):
         self.replies = replies
         self.is_repeatable = is_repeatable
         self.is_own = is_own
+        self.is_abandoned = False
+        """Nobody waits for the answer any more."""
         self.done = done
         """Called in the core when it is done, before whoever waits is told."""
 

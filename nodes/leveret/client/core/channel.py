@@ -9,6 +9,7 @@ publish that was to blame fails, and in robust mode the channel begins again wit
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
@@ -38,6 +39,8 @@ from .topology import Topology
 from .transaction import Transaction
 from .window import DeclaringPublish, PendingPublish, Window
 from .wire import Wire
+
+log = logging.getLogger("leveret.client")
 
 CONTROL: Final = 1
 """The number of the connection's own channel, see `restoring`: what it declares is known."""
@@ -93,6 +96,9 @@ class ChannelCore:
         """What is to be asked when the channel is live."""
         self._held: deque[Call] = deque()
         """What is to be asked once the messages of a cancelled consumer are back in their queue."""
+        self._closing: Call | None = None
+        self._unclaimed: dict[str, deque[BaseMessage]] = {}
+        """By queue: messages without acknowledgement that came after their `get` had given up."""
         self._blameless = 0
         self._tags = 0
 
@@ -174,6 +180,13 @@ class ChannelCore:
         self.window.fail_all(error)
         self.requests.fail_all(error)
         self.consumers.end(error)
+        for queue, messages in self._unclaimed.items():
+            log.warning(
+                "%d message(s) from the queue %r were lost: they arrived after get(no_ack=True) "
+                "had given up, and the channel closed before the next get",
+                len(messages),
+                queue,
+            )
 
     # Asking
 
@@ -191,6 +204,40 @@ class ChannelCore:
             self._waiting.append(call)
         return call
 
+    def get(self, queue: str, *, no_ack: bool) -> Call:
+        """Ask for one message; the outcome is None if the queue is empty."""
+        method = spec.BasicGet(queue=queue, no_ack=no_ack)
+        replies = spec.BasicGetOk, spec.BasicGetEmpty
+        if not (no_ack and queue in self._unclaimed and self.error is None):
+            return self.ask(method, replies)
+        call = Call(method, replies)
+        call.succeed(self._unclaimed[queue].popleft())
+        if not self._unclaimed[queue]:
+            del self._unclaimed[queue]
+        return call
+
+    def give_up(self, call: Call) -> None:
+        """Stop waiting for a call. It isn't sent later, and a message that it fetches is kept.
+
+        Sent after a reconnect, an old purge or delete would destroy newer messages.
+        """
+        call.is_abandoned = call.is_repeatable
+        if isinstance(call.method, spec.BasicGet):
+            call.done = self._keep_message
+            if call.is_done:
+                self._keep_message(call)
+
+    def _keep_message(self, get: Call) -> None:
+        """Requeue what came for an abandoned `get`. With no_ack, keep it for the next `get`."""
+        assert isinstance(get.method, spec.BasicGet)
+        message = None if get.error else get.result()
+        if not isinstance(message, BaseMessage):
+            return
+        if not get.method.no_ack:
+            message._settle(refuse=True)
+        else:
+            self._unclaimed.setdefault(get.method.queue, deque()).append(message)
+
     def check(self) -> None:
         """Raises ClientError if the channel is closed."""
         if self.error is not None:
@@ -203,8 +250,10 @@ class ChannelCore:
 
     def close(self) -> Outcome[object]:
         """Close the channel in order; who gives the broker up calls `abandon` then."""
+        if self._closing is not None:
+            return self._closing
         self.is_open = False
-        call = Call(_CLOSE, spec.ChannelCloseOk, is_repeatable=False)
+        call = self._closing = Call(CLOSE, spec.ChannelCloseOk, is_repeatable=False)
         if not self.settlements.is_live:
             self.abandon()
             call.succeed(None)
@@ -219,6 +268,8 @@ class ChannelCore:
         self.end(ChannelClosed("the channel was closed by the program: open another one"))
 
     def _ask(self, call: Call) -> None:
+        if call.is_abandoned:
+            return
         if self.transaction.committing is not None:
             self.transaction.calls.append(call)
             return
@@ -230,7 +281,7 @@ class ChannelCore:
         if self.settlements.life.acks:
             self.settlements.flush()
         self._wire.write(self.number, call.written)
-        if isinstance(call.method, spec.TxCommit):
+        if isinstance(call.method, spec.TxCommit | spec.TxRollback):
             self.transaction.committing = call
 
     def _is_held(self, method: Method) -> bool:
@@ -241,6 +292,9 @@ class ChannelCore:
         """
         if isinstance(method, spec.ChannelClose):
             return False
+        if isinstance(method, spec.TxRollback):
+            # If it waited, it would also undo what is published meanwhile.
+            return any(isinstance(call.method, spec.TxCommit) for call in self._held)
         if isinstance(method, spec.BasicCancel):
             return bool(self._held)  # its consume may be among them
         return self._asked.is_cancelling
@@ -300,7 +354,7 @@ class ChannelCore:
 
     # Transactions
 
-    def commit(self) -> Outcome[object]:
+    def commit(self) -> Call:
         """End the transaction.
 
         Raises:
@@ -310,10 +364,10 @@ class ChannelCore:
         self.transaction.check_end()
         return self.ask(spec.TxCommit(), spec.TxCommitOk, is_repeatable=False)
 
-    def rollback(self) -> Outcome[object]:
+    def rollback(self) -> Call:
         """Undo the transaction, unless the broker has; raises Misuse as `commit`."""
         if self.transaction.take_loss():
-            done = Outcome[object]()
+            done = Call(spec.TxRollback(), spec.TxRollbackOk)
             done.succeed(None)
             return done
         self.transaction.check_end()
@@ -513,4 +567,4 @@ def _publish_method(exchange: str, routing_key: str) -> bytes:
 
 _PUBLISH: Final = (spec.BasicPublish.CLASS_ID, spec.BasicPublish.METHOD_ID)
 _DECLARE: Final = (spec.QueueDeclare.CLASS_ID, spec.QueueDeclare.METHOD_ID)
-_CLOSE: Final = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)
+CLOSE: Final = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)

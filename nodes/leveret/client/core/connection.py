@@ -40,7 +40,7 @@ from leveret.client.errors import (
 )
 
 from .asked import Call
-from .channel import CONTROL, ChannelCore
+from .channel import CLOSE, CONTROL, ChannelCore
 from .login import Login
 from .message import BaseMessage
 from .outcome import Outcome
@@ -267,8 +267,10 @@ class ConnectionCore:
             ClientError: the connection is closed, or has no channel left.
         """
         self.check()
-        most = self.wire.protocol.channel_max or _NUMBERS_MAX
-        number = next((n for n in range(2, most + 1) if n not in self.channels), None)
+        protocol = self.wire.protocol
+        most = protocol.channel_max or _NUMBERS_MAX
+        unused = (n for n in range(2, most + 1) if n not in self.channels)
+        number = next((n for n in unused if not protocol.has_channel(n)), None)
         if number is None:
             channels_max = most - 1
             raise Misuse(
@@ -291,7 +293,7 @@ class ConnectionCore:
         return channel
 
     def _forget(self, channel: ChannelCore) -> None:
-        """A channel is closed for good: its number is free."""
+        """A channel is closed for good. Its number is free once the broker has answered."""
         if self.channels.get(channel.number) is channel:
             del self.channels[channel.number]
 
@@ -355,8 +357,17 @@ class ConnectionCore:
                 self._connection_method(event.method)
             elif channel is not None:
                 self._channel_method(channel, event.method)
+            else:
+                self._finish_closing(event.channel, event.method)
         elif channel is not None and isinstance(event, Ack | ContentReceived):
             channel.receive(event)
+
+    def _finish_closing(self, number: int, method: Method) -> None:
+        """Complete the close of a channel for which the program has stopped waiting."""
+        if isinstance(method, spec.ChannelClose):
+            self.wire.write(number, spec.ChannelCloseOk())
+        elif isinstance(method, spec.TxCommitOk | spec.TxRollbackOk):
+            self.wire.write(number, CLOSE)  # it couldn't be sent before this answer
 
     def _channel_method(self, channel: ChannelCore, method: Method) -> None:
         match method:

@@ -64,6 +64,8 @@ class ConsumerCore:
         self._next_offset: int | None = None
         """Behind the last message that came of a stream."""
         self.notify: Callable[[], None] | None = None
+        self.cancelling: Call | None = None
+        """Its cancel, once that has been asked for."""
 
     @property
     def has_begun(self) -> bool:
@@ -129,11 +131,17 @@ class Consumers:
         """The limit of all together."""
         self._former: dict[bytes, ConsumerCore] = {}
         """Those that were cancelled lately: something may still come for them."""
+        self._deferred: list[ConsumerCore] = []
+        """Those whose tag is taken until the broker has answered another consumer's cancel."""
         self._settlements = settlements
         self._ask = ask
 
     def add(self, consumer: ConsumerCore) -> None:
         """Begin to consume, now or when the channel is opened."""
+        previous = self.present.get(consumer.key)
+        if previous is not None and previous.cancelling is not None:
+            self._deferred.append(consumer)
+            return
         self.present[consumer.key] = consumer
         if self._settlements.is_live:
             self._begin(consumer)
@@ -189,18 +197,20 @@ class Consumers:
 
     def cancel(self, consumer: ConsumerCore) -> Outcome[object]:
         """End a consumer; what it holds and nobody took returns to the queue."""
-        call = Call(
+        if consumer.cancelling is not None:
+            return consumer.cancelling
+        call = consumer.cancelling = Call(
             spec.BasicCancel(consumer_tag=consumer.tag), spec.BasicCancelOk, is_repeatable=False
         )
-        if not self._settlements.is_live or consumer.key not in self.present:
-            self.present.pop(consumer.key, None)
+        if not self._settlements.is_live or self.present.get(consumer.key) is not consumer:
+            self._remove(consumer)
             consumer.drop()
             consumer.end(None)
             call.succeed(None)
             return call
 
         def done(_: Call) -> None:
-            self.present.pop(consumer.key, None)
+            self._remove(consumer)
             self._former[consumer.key] = consumer
             if len(self._former) > _FORMER_MAX:
                 del self._former[next(iter(self._former))]
@@ -208,10 +218,18 @@ class Consumers:
                 self._return_messages(consumer)
             consumer.drop()
             consumer.end(None)
+            deferred, self._deferred = self._deferred, []
+            for waiting in deferred:
+                if not waiting.is_over:
+                    self.add(waiting)
 
         call.done = done
         self._ask(call)
         return call
+
+    def _remove(self, consumer: ConsumerCore) -> None:
+        if self.present.get(consumer.key) is consumer:  # a later one may have its tag by now
+            del self.present[consumer.key]
 
     def _return_messages(self, consumer: ConsumerCore) -> None:
         """Give what the program has not taken back to its queue, at its old place."""
@@ -229,7 +247,7 @@ class Consumers:
 
     def lose(self, consumer: ConsumerCore, reason: str = "") -> None:
         """Tell the program that a consumer is over."""
-        self.present.pop(consumer.key, None)
+        self._remove(consumer)
         consumer.end(
             ConsumerCancelled(
                 f"the broker ended the consumer of queue {consumer.queue!r}, which was deleted or "

@@ -26,7 +26,7 @@ class Transaction:
         self.is_lost = False
         """The broker has rolled it back, and the program does not know."""
         self.committing: Call | None = None
-        """The commit that is under way."""
+        """The commit or rollback that is under way."""
         self.calls: list[Call] = []
         self.settlements: list[Callable[[], None]] = []
         """Both wait for the answer to the commit."""

@@ -140,6 +140,8 @@ class Run(Generic[T]):
     doesn't take their message. Those with a `timeout` raise `TimeoutError`.
     """
 
+    _await_is_optional = True  # so a consumer's handler may return it
+
     def __init__(self, workflow: Workflow[..., T], id_: str) -> None:
         self.id = id_
         self._queue = records.history(workflow.name, id_)
