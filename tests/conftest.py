@@ -7,12 +7,19 @@ import os
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
+import trio
+from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from trio.testing import MockClock
 
 # No deadline: nothing here judges by time, and machines are shared. In CI the draws are the same
 # each time, so that a commit is judged and not its luck; at home each run looks elsewhere.
-settings.register_profile("leveret", deadline=None, derandomize="CI" in os.environ)
+settings.register_profile(
+    "leveret",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize="CI" in os.environ,
+)
 settings.load_profile("leveret")
 if "CI" in os.environ:
     # Hypothesis also draws from the numbers and texts in the modules loaded so far, which depend on
@@ -30,3 +37,19 @@ def logging_as_before() -> Iterator[None]:
     root.setLevel(levels[0])
     client.setLevel(levels[1])
     logging.captureWarnings(False)
+
+
+@pytest.fixture
+def autojump_clock(request: pytest.FixtureRequest) -> MockClock:
+    """A jumping clock, also for a test that gets it through another fixture.
+
+    pytest-trio's own fixture works only as an argument of the test itself.
+    """
+    jumping = MockClock(autojump_threshold=0)
+
+    def run(function, *, clock, instruments):
+        return trio.run(function, clock=clock or jumping, instruments=instruments)
+
+    markers = request.node.own_markers
+    markers[:] = [pytest.mark.trio(run=run).mark if m.name == "trio" else m for m in markers]
+    return jumping
