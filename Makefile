@@ -8,59 +8,72 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 # A file of tests at a time on each core.
 SHARED := -n auto --dist loadfile
-# Tests of clusters on the machine's own clock: one after the other, and mostly they wait.
-ALONE := tests/chaos tests/cluster tests/foreign
-# Long tests with a clock of their own: in the time that those leave idle.
-SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/consensus
+# Tests of clusters on the machine's own clock. Mostly they wait, so two files run at a time.
+CLUSTERS := tests/chaos tests/foreign tests/cluster
+# Long tests with a clock of their own. They get the processor time that the others leave.
+SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
+	tests/consensus/test_simulation.py tests/consensus/test_idle_groups.py
+# .ci/stages.py sets REPORT, to count the tests.
+PYTEST = -m pytest -q $(REPORT)
 SLOWEST := --durations=15
-# Tests that need neither a real process nor a foreign client nor minutes of simulation; newer
-# Pythons run these alone.
-UNIT := tests --ignore=tests/conformance --ignore=tests/cluster --ignore=tests/foreign \
-	--ignore=tests/test_typing.py \
-	--ignore=tests/chaos/test_simulation.py --ignore=tests/chaos/test_mutations.py \
-	--ignore=tests/chaos/test_real_cluster.py \
-	--ignore=tests/test_layout.py --ignore=tests/test_docs.py \
-	--ignore=tests/test_package.py --ignore=tests/test_deploying.py \
-	--ignore=tests/client/test_against_brokers.py --ignore=tests/client/test_blocking.py \
-	--ignore=tests/client/test_docstrings.py --ignore=tests/client/test_failover.py \
-	--ignore=tests/client/test_tls.py
+# All tests but these are unit tests.
+NOT_UNIT := $(shell grep '^tests/' tests/not-unit.txt)
 NEWER := 3.12 3.13 3.14
+# What newer Pythons leave out: real processes, foreign clients, minutes of simulation.
+NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
+	tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
+	$(patsubst %,tests/test_%.py,deploying docs layout package site typing) \
+	$(patsubst %,tests/client/test_%.py,against_brokers blocking docstrings failover tls)
 # What touches every package that the product uses, in a minute: for other versions of these.
 QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/transport \
 	--ignore=tests/cli/test_cluster.py --ignore=tests/cli/test_node.py \
 	--ignore=tests/testing/test_plugin.py
-OLDEST := $(VENV)/oldest
 # Folders whose tests need packages for Node.
 NODE := docs/examples/amqplib tests/management/page
 
 .DEFAULT_GOAL := help
-.PHONY: help cluster test alone simulated check chaos bench docs release upgrade quick \
-	quick-oldest unit-newer
+.PHONY: help cluster unit test check chaos bench docs site release upgrade lint unit-tests \
+	packages clusters simulated quick quick-oldest client-oldest
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-10s %s\n", $$1, $$2 }'
 
-cluster: $(VENV)/.installed ## start a demo cluster of three nodes on this machine
-	$(BIN)/leveret cluster --demo
+cluster: ## start a demo cluster of three nodes on this machine; pass options by ARGS="..."
+	@.ci/prepare --node $(VENV)
+	$(BIN)/leveret cluster --demo $(ARGS)
 
-test: check $(NODE:%=%/node_modules/.installed) ## everything: check, all tests, some with old dependencies and newer Pythons
-	$(BIN)/python -m pytest $(SHARED) $(SLOWEST) --ignore=tests/test_layout.py \
-		$(ALONE:%=--ignore=%) $(SIMULATED:%=--ignore=%)
-	@$(MAKE) --no-print-directory --jobs=2 alone simulated
-	@$(MAKE) --no-print-directory quick-oldest unit-newer
+unit: $(VENV)/.installed ## in two minutes: lints, and the quick tests of every package
+	@$(BIN)/python .ci/stages.py lint unit-tests
 
-alone: $(VENV)/.installed
-	$(BIN)/python -m pytest $(SLOWEST) $(ALONE) $(SIMULATED:%=--ignore=%)
+test: $(VENV)/.installed ## everything: check, all tests, some with old dependencies and newer Pythons
+	@$(BIN)/python .ci/stages.py --background simulated \
+		check packages clusters quick-oldest client-oldest $(NEWER:%=unit-%)
 
-simulated: $(VENV)/.installed
-	chrt --idle 0 $(BIN)/python -m pytest -q $(SHARED) $(SLOWEST) $(SIMULATED)
+check: lint ## what needs no broker: format, lints, types, import rules, layout
+	$(BIN)/mypy --strict cluster nodes chaos
+	$(BIN)/python $(PYTEST) tests/test_layout.py
 
-check: $(VENV)/.installed ## what needs no broker: format, lints, types, import rules, layout
+lint: $(VENV)/.installed
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy --strict cluster nodes chaos
 	$(BIN)/lint-imports
-	$(BIN)/python -m pytest -q tests/test_layout.py
+
+unit-tests: $(VENV)/.installed
+	$(BIN)/python $(PYTEST) $(SHARED) tests $(NOT_UNIT:%=--ignore=%)
+
+packages: $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
+	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) --ignore=tests/test_layout.py \
+		$(CLUSTERS:%=--ignore=%) $(SIMULATED:%=--ignore=%)
+
+# In this order, the longest files come first.
+clusters: $(VENV)/.installed
+	$(BIN)/python $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder $(SLOWEST) $(CLUSTERS) \
+		$(SIMULATED:%=--ignore=%)
+
+# They limit their own processor time, and may wait long for it.
+simulated: $(VENV)/.installed
+	$(if $(shell command -v chrt),chrt --idle 0,nice -n 19) \
+		$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 $(SIMULATED)
 
 chaos: $(VENV)/.installed ## faults against a cluster; pass options by ARGS="..."
 	$(BIN)/python -m chaos $(ARGS)
@@ -71,11 +84,12 @@ bench: ## measure Leveret beside RabbitMQ in 5 minutes, and save table and plot 
 	.venv-system/bin/python tests/benchmarks/bench_brokers.py --save docs/reference/figures.md $(ARGS)
 
 # Without Debian's chromium the pictures stay as they are.
-docs: $(VENV)/.installed $(NODE:%=%/node_modules/.installed) ## write the reference's tables, take the pictures, check the pages, run their examples
+docs: $(VENV)/.installed $(NODE:%=%/node_modules/.installed) ## write the reference's tables, take the pictures, record the demo, check the pages, run their examples
 	$(BIN)/leveret config reference > docs/reference/configuration.md
 	$(BIN)/python -m tests.support.write_reference
 	$(BIN)/python -m tests.support.draw_architecture
 	$(BIN)/python -m tests.support.take_pictures
+	$(BIN)/python -m tests.support.record_demo
 	$(BIN)/python -m pytest tests/test_docs.py tests/conformance/test_examples.py
 
 release: $(VENV)/.installed ## build the package, and try it on a clean Debian, as root
@@ -85,31 +99,47 @@ upgrade: ## try the newest versions of what the tests use, and take them; of som
 	.ci/upgrade $(ONLY)
 
 quick: $(VENV)/.installed
-	$(BIN)/python -m pytest -q $(SHARED) $(QUICK) tests/conformance/test_clients.py
+	$(BIN)/python $(PYTEST) $(SHARED) $(QUICK) tests/conformance/test_clients.py
 
-# The product's dependencies in the oldest versions that it says it works with.
-quick-oldest: $(OLDEST)/.installed
-	PYTHONPATH=$(OLDEST) $(BIN)/python -m pytest -q $(SHARED) $(QUICK)
+# The dependencies of each package in the oldest versions that it says it works with.
+quick-oldest: $(VENV)/oldest/.installed
+	PYTHONPATH=$(<D) $(BIN)/python $(PYTEST) $(SHARED) $(QUICK)
 
-$(OLDEST)/.installed: pyproject.toml $(VENV)/.installed
-	rm -rf $(OLDEST)
-	sed -n '/^dependencies/,/^]/s/^ *"\([^>"]*\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml > $(VENV)/oldest.txt
-	$(BIN)/python -m pip install --quiet --no-deps --target $(OLDEST) --requirement $(VENV)/oldest.txt
-	touch $@
+client-oldest: $(VENV)/oldest-client/.installed
+	OLDEST_CLIENT=$(abspath $(<D)) $(BIN)/python $(PYTEST) tests/test_package.py -k client_package
+
+$(VENV)/oldest/.installed: pyproject.toml $(VENV)/.installed
+	$(INSTALL_OLDEST)
+
+$(VENV)/oldest-client/.installed: nodes/leveret-client/pyproject.toml $(VENV)/.installed
+	$(INSTALL_OLDEST)
+
+define INSTALL_OLDEST
+rm -rf $(@D)
+sed -n '/^dependencies/,/^]/s/^ *"\([^>"]*\)>=\([0-9.]*\).*/\1==\2/p' $< > $(@D).txt
+$(BIN)/python -m pip install --quiet --no-deps --target $(@D) --requirement $(@D).txt
+touch $@
+endef
 
 # A version that is not on the PATH, or only as a shim that does not run, is left out.
-unit-newer:
-	@set -e; for version in $(NEWER); do \
-		if python$$version -c '' 2>/dev/null; then \
-			echo "unit tests on Python $$version"; \
-			.ci/prepare .venv-$$version python$$version; \
-			.venv-$$version/bin/python -m pytest -q $(SHARED) $(UNIT); \
-		fi; \
-	done
+unit-3.%:
+	@if python3.$* -c '' 2>/dev/null; then \
+		.ci/prepare .venv-3.$* python3.$* && .venv-3.$*/bin/python $(PYTEST) $(SHARED) tests \
+			$(NOT_NEWER:%=--ignore=%); \
+	else \
+		echo "Python 3.$* isn't installed, so it isn't tested"; \
+	fi
+
+# There is only its source: without a C compiler and OpenSSL's headers its tests are skipped.
+$(VENV)/.proton: | $(VENV)/.installed
+	@echo "Compiling Qpid Proton, a client for AMQP 1.0"
+	@CFLAGS=-O0 $(BIN)/python -m pip install --quiet --disable-pip-version-check \
+		--no-build-isolation --no-deps python-qpid-proton==0.40.0 2> /dev/null && touch $@ \
+		|| echo "Qpid Proton can't be built here, so its tests are skipped"
 
 $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.py \
 		$(wildcard nodes/leveret/*/*.c)
-	.ci/prepare $(VENV)
+	@.ci/prepare $(VENV)
 
 # Without node their tests are skipped and say so, therefore this never fails.
 %/node_modules/.installed: %/package-lock.json .ci/prepare-node
