@@ -40,7 +40,6 @@ CITED_TEST = re.compile(r"`(tests/[\w/]+\.py)(?:::(\w+))?`")
 # Four or more plain words in a row: the part of a message that has no values in it.
 PHRASE = re.compile(r"(?<![\w'=/.-])[A-Za-z][a-z]*(?: [a-z]+(?![\w'=/-])){3,}")
 CONVERSATIONS = (
-    "README.md",
     "docs/tutorial/first-message.md",
     "docs/tutorial/first-program.md",
     "docs/guides/client.md",
@@ -145,6 +144,13 @@ def test_a_page_names_only_tests_that_exist(page: Path) -> None:
             missing.append(f"{file}::{test}")
 
     assert [] == missing
+
+
+def test_nothing_is_installed_by_a_name_that_is_not_published() -> None:
+    files = [*PAGES, *(ROOT / "nodes").rglob("*.py"), *(ROOT / "docs/examples/deploy").iterdir()]
+    by_name = re.compile(r"pip install (?:-\S+ )*[\"']?leveret")
+
+    assert [] == [name(file) for file in files if by_name.search(file.read_text(encoding="utf-8"))]
 
 
 def test_the_guides_quote_only_messages_that_exist() -> None:

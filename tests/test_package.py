@@ -1,4 +1,4 @@
-"""What a user installs: the wheel in an environment of its own, with all that it needs or a part.
+"""What a user installs: the wheel in an environment of its own, the full one or the client's.
 
 The dependencies are those of this environment, linked into the new one: nothing is downloaded.
 """
@@ -18,29 +18,22 @@ import pytest
 from hatchling.builders.wheel import WheelBuilder
 from packaging.requirements import Requirement
 
+from leveret.cli.main import COMMANDS
 from tests.support import nodes
 
 ROOT = Path(__file__).parents[1]
-PUBLISH = """
-import sys
-from leveret.client.blocking import connect
-with connect(sys.argv[1]) as connection:
-    channel = connection.channel()
-    channel.declare_queue("hares")
-    channel.publish(b"Hello, hare!", "hares")
-    for message in channel.consume("hares"):
-        print(message.body.decode())
-        break
+EXAMPLE = re.compile(r"(?ms)^```python\n(# (\w+)\.py\n.+?)^```\n\n```output\n(.+?)^```")
+# What Python lacks on Windows. trio is imported before, because it has other code for that system.
+WITHOUT_UNIX = """
+import os, signal, sys, trio
+for module in ("fcntl", "grp", "pwd", "resource", "termios", "tty"):
+    sys.modules[module] = None
+for name in ("fork", "register_at_fork", "getuid", "geteuid", "getloadavg", "uname", "killpg"):
+    delattr(os, name)
+for name in ("SIGALRM", "SIGHUP", "SIGKILL", "SIGQUIT", "SIGUSR1", "setitimer"):
+    delattr(signal, name)
 """
-FARM = """
-import os
-from leveret.tasks import Celery
-app = Celery("farm", broker=os.environ["FARM_URL"], backend="rpc://")
-@app.task
-def add(x, y):
-    return x + y
-"""
-CALL = "from farm import add; print(add.delay(2, 2).get(timeout=30))"
+RUN_FILE = "import runpy; runpy.run_path(sys.argv[1], run_name='__main__')"
 
 
 class Environment:
@@ -87,12 +80,16 @@ def _without_ours() -> dict[str, str]:
 def _with_their_own(wanted: list[str]) -> list[importlib.metadata.Distribution]:
     """Return the installed distributions that fit the requirements, with what those need."""
     found: dict[str, importlib.metadata.Distribution] = {}
+    # `make client-oldest` names a folder with older versions.
+    path = [*filter(None, [os.environ.get("OLDEST_CLIENT")]), *sys.path]
     waiting = [Requirement(line) for line in wanted]
     while waiting:
         requirement = waiting.pop()
         if requirement.marker is not None and not requirement.marker.evaluate({"extra": ""}):
             continue
-        distribution = importlib.metadata.distribution(requirement.name)
+        distribution = next(
+            iter(importlib.metadata.distributions(name=requirement.name, path=path))
+        )
         if distribution.name not in found:
             found[distribution.name] = distribution
             waiting += [Requirement(line) for line in distribution.requires or []]
@@ -106,6 +103,13 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return Path(built)
 
 
+@pytest.fixture(scope="module")
+def client_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder, project = tmp_path_factory.mktemp("wheel"), ROOT / "nodes/leveret-client"
+    [built] = WheelBuilder(str(project)).build(directory=str(folder), versions=["standard"])
+    return Path(built)
+
+
 def metadata_of(wheel: Path) -> importlib.metadata.PackageMetadata:
     [distribution] = importlib.metadata.distributions(path=[str(wheel)])
     return distribution.metadata
@@ -116,9 +120,7 @@ def test_an_index_shows_how_to_install_and_no_link_or_picture_that_leads_nowhere
 ) -> None:
     description = metadata_of(wheel).get_payload()  # type: ignore[attr-defined]
 
-    first = re.search(r"^```console\n(.+?)^```", description, re.MULTILINE | re.DOTALL)
-    assert first is not None
-    assert "$ pip install leveret" in first[1]
+    assert "`pip install .`" in description
     assert "text/markdown" == metadata_of(wheel)["Description-Content-Type"]
     assert [] == re.findall(r"\]\((?!https?://)[^)]*\)", description)
     assert [] == re.findall(r"^!.*", description, re.MULTILINE)
@@ -126,7 +128,8 @@ def test_an_index_shows_how_to_install_and_no_link_or_picture_that_leads_nowhere
 
 def test_the_extras_bring_what_the_package_imports_and_no_more(wheel: Path) -> None:
     page = (ROOT / "docs/guides/install.md").read_text(encoding="utf-8")
-    extras = set(re.findall(r"`leveret\[(\w+)\]`", page))
+    extras = set(re.findall(r"`\[(\w+)\]`", page))
+    assert extras
     requires = [Requirement(line) for line in metadata_of(wheel).get_all("Requires-Dist") or []]
     brought = {
         requirement.name.lower()
@@ -146,7 +149,26 @@ def test_the_extras_bring_what_the_package_imports_and_no_more(wheel: Path) -> N
     assert brought <= {found.lower() for name in imported for found in names.get(name, [])}
 
 
-def test_the_wheel_with_its_dependencies_is_a_broker_and_its_clients(
+def run_examples(
+    installed: Environment, broker: nodes.LeveretProcess, folder: Path, *python: str
+) -> None:
+    """Run the README's examples as it says, each with its worker, and compare what they print."""
+    examples = EXAMPLE.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+    assert ["hello", "farm", "shop"] == [name for _, name, _ in examples]
+    for source, name, output in examples:
+        (folder / f"{name}.py").write_text(source.replace("5672", str(broker.ports[0])))
+        worker = nodes.LeveretProcess(["worker", "-A", name], [], folder / f"{name}.log")
+        worker.arguments[:3] = [str(installed.bin / "leveret"), "--workdir", str(folder)]
+        worker.environment = _without_ours()
+        if "App(" in source:
+            worker.launch()
+        try:
+            assert output == installed.run("python", *python, f"{name}.py", folder=folder).stdout
+        finally:
+            worker.stop()
+
+
+def test_the_wheel_with_its_dependencies_is_a_broker_and_runs_the_readme(
     wheel: Path, tmp_path: Path
 ) -> None:
     requires = metadata_of(wheel).get_all("Requires-Dist") or []
@@ -159,38 +181,45 @@ def test_the_wheel_with_its_dependencies_is_a_broker_and_its_clients(
     assert "No broken requirements found.\n" == installed.check()
     broker.start()
     try:
-        printed = installed.run("python", "-c", PUBLISH, broker.urls[0], folder=tmp_path).stdout
+        run_examples(installed, broker, tmp_path)
         with urllib.request.urlopen(f"http://127.0.0.1:{management}/", timeout=10) as page:
             assert b"<title>" in page.read()
     finally:
         assert 0 == broker.stop()
-    assert "Hello, hare!\n" == printed
     installed.run("python", "-c", "import leveret.tasks, leveret.testing", folder=tmp_path)
 
 
-def test_the_packages_for_clients_alone_are_enough_for_clients_and_workers(
-    wheel: Path, tmp_path: Path
+def test_the_client_package_runs_the_readme_and_sends_without_the_modules_of_unix(
+    client_wheel: Path, tmp_path: Path
 ) -> None:
-    page = (ROOT / "docs/guides/install.md").read_text(encoding="utf-8")
-    [shown] = re.findall(r'^\$ pip install (".+")$', page, re.MULTILINE)
-    installed = Environment(tmp_path / "part", wheel, re.findall('"(.+?)"', shown))
+    requires = metadata_of(client_wheel).get_all("Requires-Dist") or []
+    installed = Environment(tmp_path / "part", client_wheel, requires)
     broker = nodes.node(tmp_path)
-    (tmp_path / "farm.py").write_text(FARM, encoding="utf-8")
-    broker.start()
-    worker = nodes.LeveretProcess(["worker", "-A", "farm", "-c", "1"], [], tmp_path / "worker.log")
-    worker.arguments[:3] = [str(installed.bin / "leveret"), "--workdir", str(tmp_path)]
-    worker.environment = {**_without_ours(), "FARM_URL": broker.urls[0]}
-    worker.start()
-    try:
-        sent = installed.run("python", "-c", PUBLISH, broker.urls[0], folder=tmp_path).stdout
-        called = installed.run("python", "-c", CALL, folder=tmp_path, FARM_URL=broker.urls[0])
-    finally:
-        worker.stop()
-        broker.stop()
-    refused = installed.run("leveret", "node", folder=tmp_path, code=2).stderr
 
-    assert ("Hello, hare!\n", "4\n") == (sent, called.stdout)
-    assert re.fullmatch(
-        r"leveret: `leveret node` needs the package \w+, which is missing.+\n", refused
-    )
-    assert "To repair your installation, run `pip install leveret`" in refused
+    assert "No broken requirements found.\n" == installed.check()
+    broker.start()
+    try:
+        run_examples(installed, broker, tmp_path, "-c", WITHOUT_UNIX + RUN_FILE)
+    finally:
+        broker.stop()
+    for command in COMMANDS["Run tasks"].keys() - {"events", "check-workflows"}:
+        installed.run("leveret", command, "--help", folder=tmp_path)
+    refused = installed.run("leveret", "node", folder=tmp_path, code=2).stderr
+    assert refused.startswith("leveret: `leveret node` needs the broker, which is missing.")
+    worker = WITHOUT_UNIX + "from leveret.cli.main import main; main()"
+    refused = installed.run("python", "-c", worker, "worker", folder=tmp_path, code=2).stderr
+    assert "On Windows, run it in WSL" in refused
+
+
+def test_both_packages_have_one_version_and_the_same_extras(
+    wheel: Path, client_wheel: Path
+) -> None:
+    full, client = metadata_of(wheel), metadata_of(client_wheel)
+
+    def optional(metadata: importlib.metadata.PackageMetadata) -> set[str]:
+        lines = metadata.get_all("Requires-Dist") or []
+        return {line for line in lines if re.search("extra == .(?!test|chaos)", line)}
+
+    assert full["Version"] == client["Version"]
+    assert optional(full) == optional(client)
+    assert client_wheel.name.endswith("-py3-none-any.whl")

@@ -72,13 +72,9 @@ class Commands(click.Group):
                 try:
                     found = getattr(importlib.import_module(module), name)
                 except ModuleNotFoundError as error:
-                    if error.name is None or error.name.startswith("leveret"):
+                    if error.name is None:
                         raise
-                    # An installation for clients has a few of the dependencies alone.
-                    raise BadConfiguration(
-                        f"`leveret {cmd_name}` needs the package {error.name}, which is missing. "
-                        "To repair your installation, run `pip install leveret`"
-                    ) from error
+                    raise BadConfiguration(_why_missing(cmd_name, error.name)) from error
                 assert isinstance(found, click.Command)
                 return found
         return super().get_command(ctx, cmd_name)
@@ -88,6 +84,19 @@ class Commands(click.Group):
             with formatter.section(title):
                 formatter.write_dl([(name, about) for name, (_, about) in group.items()])
         formatter.write(f"\nExamples:\n{EXAMPLES}\n")
+
+
+def _why_missing(command: str, module: str) -> str:
+    if module in sys.stdlib_module_names:
+        return (
+            f"`leveret {command}` doesn't run on this system, whose Python has no module {module}. "
+            "On Windows, run it in WSL or in a container"
+        )
+    missing = "the broker" if module.startswith("leveret.") else f"the package {module}"
+    return (
+        f"`leveret {command}` needs {missing}, which is missing. "
+        "Install the full package: run `pip install .` in a checkout of Leveret"
+    )
 
 
 @click.group(

@@ -48,7 +48,7 @@ def instrument(provider: _trace.TracerProvider | None = None) -> None:
     """
     global tracer  # noqa: PLW0603 - one switch for the process, as OpenTelemetry has
     if not is_available:
-        raise ImportError("tracing needs OpenTelemetry: pip install leveret[tracing]")
+        raise ImportError("tracing needs OpenTelemetry: pip install opentelemetry-api")
     tracer = _trace.get_tracer("leveret.client", tracer_provider=provider)
 
 

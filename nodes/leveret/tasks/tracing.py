@@ -5,7 +5,7 @@
     instrument()
 
 This stands where the app is made, so that callers and workers run it. Attributes have the names
-that OpenTelemetry's instrumentation of Celery gives them. Needs `pip install leveret[tracing]`, and
+that OpenTelemetry's instrumentation of Celery gives them. Needs the package opentelemetry-api, and
 a tracer provider of the program, without which nothing is recorded.
 """
 
@@ -29,7 +29,7 @@ try:
     from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 except ImportError:
     raise ImproperlyConfigured(
-        "tracing of tasks needs OpenTelemetry: pip install leveret[tracing]"
+        "tracing of tasks needs OpenTelemetry: pip install opentelemetry-api"
     ) from None
 
 if TYPE_CHECKING:

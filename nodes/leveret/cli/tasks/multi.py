@@ -120,11 +120,11 @@ def _signal_in(words: tuple[str, ...]) -> signal.Signals:
     return next((known[word] for word in words if word in known), signal.SIGTERM)
 
 
-class _Action(click.Choice[str]):
+class _Action(click.Choice):  # type: ignore[type-arg]  # generic only since click 8.2
     """What is to be done, by today's word or an old one."""
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        return super().convert(OLD_ACTIONS.get(value, value), param, ctx)
+        return str(super().convert(OLD_ACTIONS.get(value, value), param, ctx))
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})

@@ -16,7 +16,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime
 from functools import cached_property, partial
-from importlib.metadata import version
 from types import SimpleNamespace
 from typing import (
     TYPE_CHECKING,
@@ -48,6 +47,7 @@ from leveret.tasks.stamps import stamp
 from leveret.tasks.standard import STANDARD
 from leveret.tasks.task import Task, class_of, made
 from leveret.tasks.timetable import Timetable
+from leveret.tasks.version import version
 from leveret.tasks.workflows import Flow, Workflow
 
 from .amqp import AMQP
@@ -263,7 +263,7 @@ class App(Producer):
     def bugreport(self) -> str:
         """Return versions and settings, to be sent with a question; what is secret is masked."""
         return (
-            f"leveret {version('leveret')}, Python {platform.python_version()}, "
+            f"leveret {version()}, Python {platform.python_version()}, "
             f"{platform.platform()}\n{self.conf.humanize()}"
         )
 

@@ -5,11 +5,9 @@ Events are for who listens now: they are not stored, and nobody waits for them.
 
 from __future__ import annotations
 
-import importlib.metadata
 import json
 import os
 import time
-from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -19,6 +17,7 @@ from leveret.tasks import message, signals, states
 from leveret.tasks.events import NUMBER_MAX
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.utils.time import utcoffset
+from leveret.tasks.version import version
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,12 +40,6 @@ TOGETHER_MAX: Final = 24
 HEARTBEAT_S: Final = 2.0
 HELD_MAX: Final = 1_000
 """Events that wait to be sent; beyond it the newest are dropped."""
-
-
-@cache
-def version() -> str:
-    """Return this library's version."""
-    return importlib.metadata.version("leveret")
 
 
 class Clock:

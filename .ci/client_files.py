@@ -1,0 +1,34 @@
+"""Chooses the files of the package `leveret-client`. They are the same files as in `leveret`.
+
+hatchling calls this when it builds, see nodes/leveret-client/pyproject.toml.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+PACKAGES = ("amqp", "cli/tasks", "client", "histories", "tasks")
+# What the commands for tasks need of the other packages.
+MODULES = (
+    *(f"cli/{name}.py" for name in ("__init__", "exits", "figures", "main", "reloading", "say")),
+    *(f"cli/local/{name}.py" for name in ("__init__", "terminal")),
+    *(f"node/{name}.py" for name in ("__init__", "logs", "version", "visible")),
+)
+
+
+class ClientFiles(BuildHookInterface):
+    """Adds the files to the wheel."""
+
+    def initialize(self, version: str, build_data: dict[str, object]) -> None:
+        """Take the Python files, and leave out the compiled modules: one wheel fits all systems."""
+        nodes = Path(self.root).parent
+        files = [nodes / "leveret" / module for module in MODULES]
+        for package in PACKAGES:
+            for pattern in ("*.py", "*.pyi", "py.typed"):
+                files += (nodes / "leveret" / package).rglob(pattern)
+        build_data["force_include"] = {
+            str(file): file.relative_to(nodes).as_posix() for file in sorted(files)
+        }
+        build_data["extra_metadata"] = {str(nodes.parent / "LICENSE"): "LICENSE"}

@@ -1,0 +1,15 @@
+"""The version of this library."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import metadata
+
+
+@cache
+def version() -> str:
+    """Return Leveret's version, such as `1.0.0`, whichever of its two packages is installed."""
+    try:
+        return metadata.version("leveret")
+    except metadata.PackageNotFoundError:
+        return metadata.version("leveret-client")
