@@ -213,7 +213,8 @@ class _Session:
             cluster_welcome(self._cluster.urls, self._cluster.pages, self._plan.folder)
         )
         first = self._cluster.nodes[0]
-        self._screen.note(f"to see a node die: kill -9 {first.pid}; {_KEYS_HELP}")
+        keys = "" if self._screen.is_live else f"; {_KEYS_HELP}"  # the table has them
+        self._screen.note(f"to see a node die: kill -9 {first.pid}{keys}")
         nursery.start_soon(self._keys)
         if self._traffic is None:
             await trio.sleep_forever()

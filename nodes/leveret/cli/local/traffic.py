@@ -153,7 +153,8 @@ class Traffic:
         ledger = self.ledger
         missing = ledger.missing(trio.current_time(), after_s=MISSING_AFTER_S)
         parts = [
-            f"published {ledger.published:,}",
+            # The consumer's report may arrive before the producer's.
+            f"published {max(ledger.published, ledger.received):,}",
             f"confirmed {ledger.confirmed:,}",
             f"received {ledger.received:,}",
             f"on their way {ledger.waiting:,}",
