@@ -34,14 +34,13 @@ from leveret.broker import passwords
 from leveret.broker.queues.leader import dispatch, stream_lead
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node import boot
+from leveret.node.configuration.protocols import AmqpSection, StreamSection
 from leveret.node.configuration.sections import (
-    AmqpSection,
     ConsensusSection,
     NodeConfig,
     NodeSection,
     PeersSection,
     StorageSection,
-    StreamSection,
 )
 from leveret.node.configuration.units import Member
 from leveret.node.endpoints import Endpoints

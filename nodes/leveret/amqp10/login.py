@@ -72,11 +72,7 @@ class Login(Beginning[Codec]):
         """See `Beginning.run`; the first event is `open`, which is answered."""
         self._events = deque()
         await self._expect(Heading.SASL, answers=True)
-        mechanisms = ["PLAIN", "AMQPLAIN"]
-        if self._certified is not None:
-            mechanisms.insert(0, "EXTERNAL")
-        if self._greeting.anonymous_user:
-            mechanisms.append("ANONYMOUS")
+        mechanisms = self._offered("EXTERNAL", "PLAIN", "AMQPLAIN", "ANONYMOUS")
         await self._say(SaslMechanisms(Array(map(Symbol, mechanisms))), is_sasl=True)
         init = await self._next()
         assert isinstance(init, Said), "the decoder lets nothing else through"

@@ -6,8 +6,6 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
-from functools import partial
 
 import trio
 from starlette.types import ASGIApp
@@ -16,7 +14,6 @@ from leveret.broker.connections.accepting import accept_all
 from leveret.broker.connections.places import Places
 from leveret.node.operations.controls import Controls
 from leveret.node.operations.parts import NodeParts
-from leveret.node.tls import ClientCertificates
 
 from .app import make_app, make_metrics_app
 from .ports import Ports, bind
@@ -44,12 +41,9 @@ async def serve_ports(parts: NodeParts, controls: Controls, ports: Ports) -> Non
             app = make_app(parts, controls, nursery)
             for one in ports.plain:
                 nursery.start_soon(_serve, app, one, places, None)
-            if ports.secured:
-                # Browsers have passwords, not certificates.
-                certificates = ClientCertificates(replace(parts.config.amqp, tls_verify="none"))
-                nursery.start_soon(certificates.follow)
-                for one in ports.secured:
-                    nursery.start_soon(_serve, app, one, places, partial(_shown, certificates))
+            for one in ports.secured:
+                assert parts.certificates is not None, "made if a port is for TLS"
+                nursery.start_soon(_serve, app, one, places, parts.certificates.https_context)
         for one in ports.measured:
             nursery.start_soon(_serve, make_metrics_app(parts, controls), one, places, None)
 
@@ -67,10 +61,3 @@ async def _serve(
             trio.socket.from_stdlib_socket(listening),
             lambda client, _, turn: nursery.start_soon(Visit(app, places, tls).run, client, turn),
         )
-
-
-def _shown(certificates: ClientCertificates) -> ssl.SSLContext:
-    """Return what the next client is shown."""
-    context = certificates.context()
-    context.set_alpn_protocols(["h2", "http/1.1"])
-    return context

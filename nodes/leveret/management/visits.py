@@ -16,7 +16,6 @@ from typing import Any, Final, cast
 import h11
 import trio
 import wsproto.events
-from hypercorn import protocol
 from hypercorn.config import Config
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.protocol.ws_stream import FrameTooLargeError, WebsocketBuffer
@@ -58,6 +57,13 @@ class Visit:
         self._settings = _Settings()
         self._kept = ExitStack()
         self._scope: trio.CancelScope
+        self._secured: trio.SSLStream[trio.abc.Stream] | None = None
+
+    @property
+    def certificate(self) -> bytes | None:
+        """The client's verified certificate in DER form; None if it showed none."""
+        found = None if self._secured is None else self._secured.getpeercert(binary_form=True)
+        return found if isinstance(found, bytes) else None
 
     async def run(self, client: trio.socket.SocketType, turn: trio.Event) -> None:
         """Serve a client from its turn on, until it is gone."""
@@ -66,11 +72,11 @@ class Visit:
                 await turn.wait()
                 stream: trio.abc.Stream = trio.SocketStream(client)
                 if self._tls is not None:
-                    stream = trio.SSLStream(
+                    stream = self._secured = trio.SSLStream(
                         stream, self._tls(), server_side=True, https_compatible=True
                     )
                 self._read_little(stream)
-                server = TCPServer(
+                server = _Server(
                     cast("AppWrapper", self),
                     self._settings,
                     WorkerContext(None),
@@ -207,4 +213,11 @@ class _Spoken(H11Protocol):
         await super()._send_h11_event(event)
 
 
-vars(protocol)[H11Protocol.__name__] = _Spoken
+class _Server(TCPServer):
+    """Uses `_Spoken` for its own connection. Other servers in this process are not affected."""
+
+    async def _read_data(self) -> None:
+        # Hypercorn has no hook for choosing the class. Nothing has been read or written so far.
+        if type(self.protocol.protocol) is H11Protocol:
+            self.protocol.protocol.__class__ = _Spoken
+        await super()._read_data()

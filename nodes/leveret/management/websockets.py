@@ -5,6 +5,7 @@ Spec: MQTT 5.0, 6.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -17,6 +18,8 @@ from leveret.stomp.codec import frames_in
 
 from .sessions import is_from_here
 from .visits import visit_of
+
+log = logging.getLogger(__name__)
 
 PATH: Final = "/ws"
 """As RabbitMQ has it."""
@@ -95,6 +98,18 @@ def endpoint(parts: NodeParts) -> Callable[[WebSocket], Awaitable[None]]:
     """Return what serves the path: what clients ask for, as far as the node speaks it."""
 
     async def serve(websocket: WebSocket) -> None:
+        scope, visit = websocket.scope, visit_of(websocket)
+        certificate = None if visit is None else visit.certificate
+        is_tls = scope["scheme"] == "wss"
+        if is_tls and certificate is None and parts.config.amqp.tls_verify == "required":
+            host, port = _place(scope.get("client"))
+            reason = "the client showed no certificate, which amqp.tls_verify requires"
+            log.warning(
+                "refused a client's WebSocket",
+                extra={"connection": f"{host}:{port}", "reason": reason},
+            )
+            await websocket.close()
+            return
         offered = websocket.scope.get("subprotocols", [])
         chosen = next((name for name in (*MQTT, *STOMP) if name in offered), None)
         first: Message | None = None
@@ -117,7 +132,6 @@ def endpoint(parts: NodeParts) -> Callable[[WebSocket], Awaitable[None]]:
                 is_stomp = not (first.get("bytes") or b"").startswith(MQTT_CONNECT)
         dialect = parts.stomp if is_stomp else parts.mqtt
         assert dialect is not None, "the path is there for one of them"
-        scope, visit = websocket.scope, visit_of(websocket)
         if visit is not None:
             visit.hand_over()
         stream = (StompStream if is_stomp else Stream)(websocket, first)
@@ -128,7 +142,8 @@ def endpoint(parts: NodeParts) -> Callable[[WebSocket], Awaitable[None]]:
                 _place(scope.get("server")),
                 dialect,
                 is_loopback=is_from_here(websocket),
-                is_tls=scope["scheme"] == "wss",
+                is_tls=is_tls,
+                certificate=certificate,
                 on_login=(lambda: None) if visit is None else visit.widen,
             )
         finally:

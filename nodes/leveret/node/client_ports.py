@@ -115,8 +115,9 @@ class ClientPorts:
         for name, dialect in self._dialects.items():
             plain, secured = wanted[name]
             self._ports[name] = _Port(dialect, await bound(plain), await bound(secured))
-        if any(port.secured for port in self._ports.values()):
-            self.certificates = ClientCertificates(config.amqp)
+        if config.management.tls_listen or any(port.secured for port in self._ports.values()):
+            has_websockets = config.mqtt.websocket or config.stomp.websocket
+            self.certificates = ClientCertificates(config.amqp, has_websockets=has_websockets)
 
     def by_websocket(self, name: str) -> Dialect | None:
         """Return what browsers speak when they name this protocol; None: they are not to."""
@@ -242,4 +243,5 @@ def _greeting(config: NodeConfig, model: Model) -> Greeting:
         heartbeat_s=config.amqp.heartbeat_s,
         refused_login_delay_s=config.limits.refused_login_delay_s,
         anonymous_user=config.node.anonymous_user,
+        mechanisms=config.amqp.login_mechanisms,
     )

@@ -25,7 +25,8 @@ from leveret.consensus import Replicas
 from leveret.transport import Identity, NodeId
 from leveret.transport.identity import Address
 
-from .configuration.sections import AmqpSection, NodeConfig, is_any
+from .configuration.protocols import AmqpSection
+from .configuration.sections import NodeConfig, is_any
 from .definitions.contents import Definitions, DefinitionsError, Start, command_of, named
 from .definitions.files import read_definitions
 from .definitions.merging import is_known, is_there, submit_all

@@ -101,11 +101,8 @@ class Login(Beginning[Codec]):
         return session, list(self._events)
 
     async def _sasl(self) -> str:
-        mechanisms = ["PLAIN", "AMQPLAIN"]
-        if self._certified is not None:
-            mechanisms.append("EXTERNAL")
-        elif self._greeting.anonymous_user:
-            mechanisms.append("ANONYMOUS")
+        nameless = "ANONYMOUS" if self._certified is None else "EXTERNAL"
+        mechanisms = self._offered("PLAIN", "AMQPLAIN", nameless)
         handshake = await self._expect(frames.SaslHandshake)
         offer = codec.listed(map(codec.text, mechanisms))
         await self._stream.send_all(codec.response(handshake, Code.OK, offer))

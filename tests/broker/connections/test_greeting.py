@@ -16,6 +16,7 @@ def greeting(addresses: list[str]) -> Greeting:
         frame_max=4096,
         heartbeat_s=0,
         refused_login_delay_s=0,
+        mechanisms=("PLAIN",),
         anonymous_user="",
     )
 

@@ -15,7 +15,7 @@ from leveret.broker.access import LoginRefused
 from .codec import Codec
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable, Coroutine
 
     from leveret.amqp.events import Event
     from leveret.broker.access import Access
@@ -79,6 +79,7 @@ class Beginning(Generic[C]):
         """The client gave a password, and waits for the node to compare it."""
         self.mechanism = ""
         """How the client logged in."""
+        self.allowed_mechanisms = greeting.mechanisms
 
     async def run(self, number: int) -> tuple[Session, list[Event]]:
         """Let the client in; return who it is, and what it sent ahead.
@@ -104,7 +105,28 @@ class Beginning(Generic[C]):
         self.has_heard = True
         return self._protocol.receive_data(data)
 
-    async def _log_in_as(self, name: str, mechanism: str, found: Awaitable[User]) -> str:
+    def _offered(self, *mechanisms: str) -> list[str]:
+        """Return those of a protocol's mechanisms that this client can use."""
+        unusable = {
+            "EXTERNAL": self._certified is None,
+            "ANONYMOUS": not self._greeting.anonymous_user,
+        }
+        return [
+            one for one in mechanisms if one in self.allowed_mechanisms and not unusable.get(one)
+        ]
+
+    async def _if_allowed(self, mechanism: str, found: Coroutine[object, object, User]) -> User:
+        if mechanism not in self.allowed_mechanisms:
+            found.close()
+            raise LoginRefused(
+                f"the client asked for the login mechanism {mechanism!r}, which this node does "
+                "not offer; see the setting amqp.login_mechanisms"
+            )
+        return await found
+
+    async def _log_in_as(
+        self, name: str, mechanism: str, found: Coroutine[object, object, User]
+    ) -> str:
         """Return the name of the user that is `found`.
 
         A refusal always comes after the same time, so that it doesn't tell whether the user exists.
@@ -118,7 +140,7 @@ class Beginning(Generic[C]):
         self.mechanism = mechanism
         self.is_being_checked = True
         try:
-            user = await found
+            user = await self._if_allowed(mechanism, found)
         except LoginRefused as error:
             self.is_being_checked = False
             log.warning(

@@ -6,7 +6,7 @@ import platform
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from leveret.amqp.fields import Value
 
@@ -45,10 +45,12 @@ class Greeting:
         heartbeat_s: int,
         refused_login_delay_s: float,
         anonymous_user: str,
+        mechanisms: Collection[str],
     ) -> None:
         """Say this.
 
         anonymous_user: see the setting `node.anonymous_user`.
+        mechanisms: see the setting `amqp.login_mechanisms`.
         addresses: gives the URLs at which clients reach the cluster's nodes now.
         """
         self._addresses = addresses
@@ -69,6 +71,7 @@ class Greeting:
         self.heartbeat_s = heartbeat_s
         self.refused_login_delay_s = refused_login_delay_s
         self.anonymous_user = anonymous_user
+        self.mechanisms = mechanisms
 
     @property
     def properties(self) -> dict[str, Value]:

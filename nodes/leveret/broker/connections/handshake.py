@@ -100,9 +100,7 @@ class Handshake(Beginning[ServerConnection]):
                 version_major=0,
                 version_minor=9,
                 server_properties=self._greeting.properties,
-                mechanisms=b"AMQPLAIN PLAIN"
-                if self._certified is None
-                else b"EXTERNAL AMQPLAIN PLAIN",
+                mechanisms=" ".join(self._offered("EXTERNAL", "AMQPLAIN", "PLAIN")).encode(),
                 locales=b"en_US",
             )
         )

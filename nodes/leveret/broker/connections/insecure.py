@@ -26,7 +26,8 @@ _FOUND: Final = {
         "or another port"
     ),
     "HTTP_REQUEST": "the client speaks HTTP, without TLS",
-    "UNSUPPORTED_PROTOCOL": "the client speaks only versions of TLS older than 1.2",
+    "UNSUPPORTED_PROTOCOL": "the client speaks only versions of TLS older than 1.2, or others that"
+    " amqp.tls_versions does not allow",
     "NO_SHARED_CIPHER": "the client and this node have no cipher in common",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client showed no certificate, which amqp.tls_verify"
     " requires",
@@ -48,10 +49,13 @@ def reason_of(error: BaseException) -> str:
     if isinstance(cause, ssl.SSLEOFError):
         return "the client left in the middle of the TLS handshake"
     reason = cause.reason or ""
+    verdict = getattr(cause, "verify_message", "")
+    if "revoked" in verdict or "CRL" in verdict:
+        return f"the client's certificate is not accepted: {verdict}; see amqp.tls_crl ({reason})"
     text = _FOUND.get(reason) or _ALERTS.get(reason.partition("ALERT_")[2])
     if text is None:
         return f"TLS handshake failed: {cause.strerror}"
-    return f"{text.format(getattr(cause, 'verify_message', ''))} ({reason})"
+    return f"{text.format(verdict)} ({reason})"
 
 
 _NAMES: Final = {

@@ -186,6 +186,7 @@ class Listener:
         handshake = self._handshake(
             AMQP, stream, protocol, is_loopback=True, address="", name=name, certified=lambda: user
         )
+        handshake.allowed_mechanisms = ("EXTERNAL",)  # the setting is about other processes
         with self._services.directory.tallies.exempting(self._number + 1):
             try:
                 session, ahead = await self._log_in(handshake)
@@ -328,16 +329,20 @@ class Listener:
         *,
         is_loopback: bool,
         is_tls: bool,
+        certificate: bytes | None,
         on_login: Callable[[], None],
     ) -> None:
         """Serve a client that came by another server of this node, until it is gone.
 
         is_loopback: it is on this machine, so that those may log in who may from there alone.
+        certificate: the client's, verified, in DER form.
         on_login: called once its user is known.
         """
 
-        async def connect(_: str) -> tuple[ClientStream, None]:
-            return stream, None
+        async def connect(_: str) -> tuple[ClientStream, Callable[[], str] | None]:
+            if certificate is None:
+                return stream, None
+            return stream, partial(user_of, certificate, self._config.login_from)
 
         line = Line(dialect, peer, here, is_tls)
         await self._take(connect, line, is_loopback=is_loopback, on_login=on_login)

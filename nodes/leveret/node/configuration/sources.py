@@ -381,6 +381,10 @@ def _check_tls(config: NodeConfig, wrong: Callable[[str, str], None]) -> None:
         for name in ("amqp.tls_certificate", "amqp.tls_key"):
             if config.value(user) and config.value(name) is None:
                 wrong(name, f"{user} needs a certificate and its key")
+    if config.mqtt.websocket or config.stomp.websocket:
+        for_clients.append("management.tls_listen")
+    if amqp.tls_crl is not None and amqp.tls_verify == "none":
+        wrong("amqp.tls_crl", "clients show no certificates, so set amqp.tls_verify, too")
     if any(map(config.value, for_clients)) and amqp.tls_verify != "none" and amqp.tls_ca is None:
         wrong(
             "amqp.tls_ca", f"this file is needed to verify clients (tls_verify = {amqp.tls_verify})"

@@ -7,6 +7,7 @@ or a flag (which have text only).
 from __future__ import annotations
 
 import re
+import ssl
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -14,6 +15,10 @@ from leveret.processors.allowed_hosts import Listed, parse_host
 from leveret.transport.identity import Address, NodeId
 
 from .settings import Kind
+
+KIB: Final = 1024
+MIB: Final = 1024 * KIB
+GIB: Final = 1024 * MIB
 
 _SIZES = {
     "": 1,
@@ -246,6 +251,40 @@ def _hosts(raw: object) -> tuple[Listed, ...]:
     return tuple(parse_host(word) for word in _words(raw))
 
 
+def _chosen(words: list[str], known: tuple[str, ...]) -> tuple[str, ...]:
+    if not words or not set(words) <= set(known):
+        raise ValueError(f"expected one or more of: {', '.join(known)}")
+    return tuple(one for one in known if one in words)
+
+
+def _mechanisms(raw: object) -> tuple[str, ...]:
+    words = [word.strip().upper() for word in _words(raw)]
+    return _chosen(words, ("PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"))
+
+
+def _tls_versions(raw: object) -> tuple[str, ...]:
+    """Read `1.3`, also as a number, and RabbitMQ's `tlsv1.3`."""
+    text = " ".join(map(str, raw)) if isinstance(raw, list | tuple) else str(raw)
+    return _chosen(_words(re.sub(r"(?i)tls\s*v?", "", text)), ("1.2", "1.3"))
+
+
+def _ciphers(raw: object) -> str:
+    text = ":".join(_words(raw)) if isinstance(raw, list | tuple) else _text(raw).strip()
+    if re.search(r"\bTLS_", text):  # OpenSSL would skip these without a word
+        raise ValueError(
+            "only the ciphers of TLS 1.2 can be chosen, by OpenSSL's names, such as "
+            "ECDHE-RSA-AES256-GCM-SHA384; remove the names that begin with TLS_"
+        )
+    try:
+        if text:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(text)
+    except (ssl.SSLError, ValueError):
+        raise ValueError(
+            "OpenSSL knows none of these ciphers; `openssl ciphers` lists the names"
+        ) from None
+    return text
+
+
 def _member(text: str) -> Member:
     number, at, address = text.partition("@")
     if not (at and re.fullmatch(r"[0-9]{1,5}", number)):
@@ -314,6 +353,9 @@ ADDRESS_OR_NONE: Kind[Address | None] = Kind(
 )
 ADDRESSES = Kind("list of host:port", _addresses, _show_list)
 HOSTS = Kind("list of hosts or networks", _hosts, _show_list)
+MECHANISMS = Kind("list of mechanisms", _mechanisms, _show_list)
+TLS_VERSIONS = Kind("list of versions", _tls_versions, _show_list)
+CIPHERS = Kind("text", _ciphers, str)
 MEMBERS = Kind("list of id@host:port", _members, _show_list)
 FOLDER = Kind("path", _folder, str)
 FILE: Kind[Path | None] = Kind("path", _path, lambda path: str(path) if path else "")
