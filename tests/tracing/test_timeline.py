@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
 from urllib.parse import quote
 
 import pytest
@@ -12,6 +13,7 @@ import trio
 
 from leveret.broker.tracing.copies import Copies
 from leveret.client import Channel, Properties, PublishRefused, connect
+from leveret.node.operations.tracing.timeline import STEPS_MAX, TASKS_MAX
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, Managed, managed
@@ -357,3 +359,59 @@ async def test_a_node_without_memory_for_traces_says_so(autojump_clock) -> None:
 
     assert answer.status == 400
     assert "tracing.memory_bytes" in answer.json["reason"]
+
+
+@asynccontextmanager
+async def tenants(nodes: int = 1, **settings: object) -> AsyncIterator[list[tuple[Api, Channel]]]:
+    """Two users, each with a virtual host of its own that has a queue `q`."""
+    async with managed(nodes, **settings) as here, AsyncExitStack() as stack:
+        found = []
+        for name in ("first", "second"):
+            await here.api.call("PUT", f"/api/vhosts/{name}", {})
+            await here.api.call(
+                "PUT", f"/api/users/{name}", {"password": name, "tags": "management"}
+            )
+            everything = dict.fromkeys(("configure", "write", "read"), ".*")
+            await here.api.call("PUT", f"/api/permissions/{name}/{name}", everything)
+            url = here.cluster.urls[-1].replace("guest", name) + name
+            connection = await stack.enter_async_context(connect(url))
+            channel = await stack.enter_async_context(connection.channel())
+            await channel.declare_queue("q", durable=True)
+            found.append((here.api.as_user(name), channel))
+        yield found
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_a_timeline_does_not_depend_on_other_virtual_hosts(autojump_clock, nodes) -> None:
+    async with tenants(nodes) as [(first, own), (second, other)]:
+        await own.publish(b"", "q", properties=task("order", customer="ada"))
+        before = await timeline(first, "order")
+        async with other.publisher("q") as publisher:
+            for number in range(TASKS_MAX):
+                await publisher.send(b"", properties=task(f"t{number}", customer="ada"))
+        assert not (await timeline(second, "ada"))["is_cut"]
+        async with other.publisher("q") as publisher:
+            for _ in range(STEPS_MAX + 1):
+                await publisher.send(b"", properties=task("order"))
+
+        assert (await timeline(second, "order"))["is_cut"]
+        assert 1 == len(before["steps"])
+        assert before == await timeline(first, "order")
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_a_busy_virtual_host_displaces_only_its_own_events(autojump_clock, nodes) -> None:
+    async with tenants(nodes, **{"tracing.memory_bytes": 100_000}) as [
+        (first, own),
+        (second, other),
+    ]:
+        await own.publish(b"", "q", properties=task("old"))
+        before = await timeline(first, "old")
+        async with other.publisher("q") as publisher:
+            for number in range(1_000):
+                noise = Random(number).randbytes(100).hex()
+                await publisher.send(b"", properties=task(f"t{number}", more=noise))
+
+        assert (await timeline(second, "t0"))["forgotten_ms"]
+        assert 1 == len(before["steps"])
+        assert before == await timeline(first, "old")

@@ -1,12 +1,13 @@
 """The recorded events that a node has in memory: its own, and copies from other nodes. Pure.
 
-A node appends its events to a page, and compresses the page when it is full. If the pages take
-more memory than they may, the oldest one is dropped.
+A node appends the events of each virtual host to a page, and compresses the page when it is full.
+If the pages take more memory than they may, the virtual host that has the most loses its oldest.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -14,6 +15,8 @@ import msgpack
 
 PAGE_BYTES: Final = 64 * 1024
 """A page is full at this size, before it is compressed."""
+_HEAD_BYTES: Final = 2048
+"""Enough of a page, compressed or not, to contain the name of its virtual host."""
 
 Kind = Literal[
     "published",
@@ -84,6 +87,22 @@ def groups_in(octets: bytes | bytearray) -> Iterator[Group]:
         yield Group(*fields[: len(Group._fields)])
 
 
+def _vhost_of(page: Page) -> str:
+    """Return whose page it is. Pages of older versions are mixed; they go by their first event."""
+    try:
+        head = page.data[:_HEAD_BYTES]
+        unpacker = msgpack.Unpacker()
+        unpacker.feed(
+            zlib.decompressobj().decompress(head, _HEAD_BYTES) if page.is_compressed else head
+        )
+        unpacker.read_array_header()
+        for _ in range(Group._fields.index("vhost")):
+            unpacker.skip()
+        return str(unpacker.unpack())
+    except (zlib.error, ValueError, msgpack.UnpackException):
+        return ""  # a form that this version doesn't know
+
+
 class Archive:
     """The pages of one node, within a fixed size."""
 
@@ -92,8 +111,10 @@ class Archive:
         self.pages: dict[PageKey, Page] = {}
         self._sizes = [0, 0]
         """Bytes in memory, by `is_by_policy`."""
-        self.forgotten_ms = 0
-        """The time of the newest event of a task or a dead letter that was dropped."""
+        self.vhosts: dict[PageKey, str] = {}
+        """The virtual host of each page."""
+        self.forgotten_ms: dict[str, int] = {}
+        """By virtual host: the time of the newest dropped event of a task or a dead letter."""
 
     @property
     def size(self) -> int:
@@ -124,14 +145,25 @@ class Archive:
             self._grow(key, len(data) - (0 if known is None else len(known.data)))
 
     def _grow(self, key: PageKey, size: int) -> None:
+        if key not in self.vhosts:
+            self.vhosts[key] = _vhost_of(self.pages[key])
         self._sizes[key.is_by_policy] += size
         while self.size > self._size_max:
-            is_by_policy = self._sizes[True] > self._sizes[False]
-            last_ms, oldest = min(
-                (page.last_ms, one)
-                for one, page in self.pages.items()
-                if one.is_by_policy == is_by_policy
-            )
-            self._sizes[is_by_policy] -= len(self.pages.pop(oldest).data)
-            if not is_by_policy:
-                self.forgotten_ms = max(self.forgotten_ms, last_ms)
+            self._drop_page(is_by_policy=self._sizes[True] > self._sizes[False])
+
+    def _drop_page(self, *, is_by_policy: bool) -> None:
+        """Drop the oldest page of the virtual host that uses the most memory."""
+        pages = [
+            (key, page) for key, page in self.pages.items() if key.is_by_policy == is_by_policy
+        ]
+        used = Counter[str]()
+        for key, page in pages:
+            used[self.vhosts[key]] += len(page.data)
+        [(vhost, _)] = used.most_common(1)
+        last_ms, oldest = min(
+            (page.last_ms, key) for key, page in pages if self.vhosts[key] == vhost
+        )
+        del self.vhosts[oldest]
+        self._sizes[is_by_policy] -= len(self.pages.pop(oldest).data)
+        if not is_by_policy:
+            self.forgotten_ms[vhost] = max(self.forgotten_ms.get(vhost, 0), last_ms)

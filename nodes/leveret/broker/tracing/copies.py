@@ -48,8 +48,8 @@ class Copies:
         self._model = model
         self._queues = queues
         self._heard_of = heard_of
-        self._open: dict[bool, PageKey] = {}
-        """The pages that this node appends to, by `is_by_policy`."""
+        self._open: dict[tuple[str, bool], PageKey] = {}
+        """The pages that this node appends to, by virtual host and `is_by_policy`."""
         self._began_ms = 0
         self._peers: dict[NodeId, dict[PageKey, int]] = {}
         """The nodes that said hello, with the sizes of the pages that they are known to have."""
@@ -61,21 +61,28 @@ class Copies:
         links.on_up(self._greet)
         links.on_down(self._lost)
 
-    def write(self, groups: bytes, now_ms: int, *, is_by_policy: bool) -> None:
+    def write(self, groups: bytes, now_ms: int, vhost: str, *, is_by_policy: bool) -> None:
         """Keep packed groups here and on the second node."""
         self._choose_keeper()
-        key = self._open.get(is_by_policy)
+        key = self._open.get((vhost, is_by_policy))
         if key is None:
             self._began_ms = max(now_ms, self._began_ms + 1)
-            key = self._open[is_by_policy] = PageKey(self._node, self._began_ms, is_by_policy)
+            key = self._open[vhost, is_by_policy] = PageKey(
+                self._node, self._began_ms, is_by_policy
+            )
         if self._archive.append(key, now_ms, groups) >= PAGE_BYTES:
-            del self._open[is_by_policy]
+            del self._open[vhost, is_by_policy]
             self._archive.compress(key)
             if self._keeper is not None and not self._send_page(self._keeper, key):
                 self._owe(self._keeper, [key])
         elif self._keeper is not None and not self._links.congested(self._keeper):
             # If it is congested, the other node gets these events with the full page.
             self._links.send(self._keeper, CHANNEL, ("events", tuple(key), now_ms, groups))
+
+    def forget(self, vhost: str) -> None:
+        """Stop appending to the pages of a virtual host that was deleted."""
+        for is_by_policy in (False, True):
+            self._open.pop((vhost, is_by_policy), None)
 
     def announce(self, uid: int) -> None:
         """Notify the other nodes that a queue has tasks or dead letters."""

@@ -19,7 +19,7 @@ from leveret.broker.publishing.run import BROKER, Origin, PublishRun
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
-from leveret.catalog.model import Policy, Queue
+from leveret.catalog.model import Policy, Queue, VirtualHost
 from leveret.transport import Peers
 
 from .archive import Archive, Kind
@@ -111,8 +111,8 @@ class Recorder:
         """The marks of delivered messages, by queue and sequence number."""
         self._why: dict[tuple[object, ...], Mapping[str, str]] = {}
         self._serial = 0
-        self._packed: tuple[list[bytes], list[bytes]] = ([], [])
-        """Groups that aren't in a page yet, by whether a policy traces their queue."""
+        self._packed: dict[tuple[str, bool], list[bytes]] = {}
+        """Groups that aren't in a page yet, by virtual host and whether a policy traces them."""
         self._pack = msgpack.Packer(unicode_errors="replace").pack
         self.archive = Archive(memory_bytes)
         self._copies: Copies | None = None
@@ -260,6 +260,9 @@ class Recorder:
                 self._loud.discard(uid)
                 self.quiet.discard(uid)
                 self._places.pop(uid, None)
+            case Deleted(VirtualHost(name=vhost)) if self._copies is not None:
+                self._copies.forget(vhost)
+                self.archive.forgotten_ms.pop(vhost, None)
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()) | Restored():
                 self.quiet.clear()
                 self._places.clear()
@@ -278,10 +281,11 @@ class Recorder:
                     "stack trace"
                 )
         self._why.clear()
-        for is_by_policy, packed in zip((False, True), self._packed, strict=True):
-            if packed and self._copies is not None:
-                self._copies.write(b"".join(packed), self._now_ms(), is_by_policy=is_by_policy)
-            packed.clear()
+        if self._copies is not None:
+            now_ms = self._now_ms()
+            for (vhost, is_by_policy), packed in self._packed.items():
+                self._copies.write(b"".join(packed), now_ms, vhost, is_by_policy=is_by_policy)
+        self._packed.clear()
 
     def _published(
         self, at_ms: int, place: _Place, kind: Kind, run: PublishRun, start: int
@@ -378,7 +382,7 @@ class Recorder:
         if marks:
             self._serial += 1
             group = self._serial, at_ms, kind, *place[:2], who.user, who.connection, details, marks
-            self._packed[place.samples > 0].append(self._pack(group))
+            self._packed.setdefault((place.vhost, place.samples > 0), []).append(self._pack(group))
 
 
 def _samples(definition: Mapping[str, object]) -> int:

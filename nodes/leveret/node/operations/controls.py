@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -63,6 +64,9 @@ class Asker(NamedTuple):
 
 OWNER: Final = Asker("", frozenset())
 """Who has the node's data folder, or another node of the cluster: may do everything."""
+
+current_asker: Final[ContextVar[Asker]] = ContextVar("current_asker", default=OWNER)
+"""For handlers whose work, and not only their answer, must depend on the user's permissions."""
 
 
 class _Control(NamedTuple):
@@ -195,7 +199,11 @@ class Controls:
                 "forbidden", f"only the owner of the node's data folder can use the command {name}"
             )
         control.check(asker, arguments)
-        return control.seen(asker, await control.handler(**given))
+        before = current_asker.set(asker)
+        try:
+            return control.seen(asker, await control.handler(**given))
+        finally:
+            current_asker.reset(before)
 
 
 class _Error(msgspec.Struct):

@@ -5,19 +5,21 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import Final
+from itertools import compress
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
 
-from leveret.broker.access import ResourceRefused
+from leveret.broker.access import ResourceKind, ResourceRefused, Right
 from leveret.broker.tracing.archive import PageKey, groups_in
 from leveret.broker.tracing.marks import read_mark
 from leveret.node.operations.cluster_wide import ask_each
-from leveret.node.operations.controls import Asker, ControlError
+from leveret.node.operations.controls import OWNER, Asker, ControlError, current_asker
 from leveret.node.operations.operation import operation
 from leveret.node.operations.parts import NodeParts
 from leveret.node.operations.rights import InVirtualHosts, has_tag
+from leveret.transport import NodeId
 
 from .steps import Step, in_order, is_about, is_outcome, parent_of, run_of, step_of, summary
 
@@ -50,39 +52,63 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _ReadableSteps(InVirtualHosts):
-    """Users see the steps in queues that they may read, and other clients only as monitors."""
+    """Users see other clients only as monitors. `trace` itself selects the readable steps."""
 
     def seen(self, parts: NodeParts, asker: Asker, answer: object) -> object:
         assert isinstance(answer, Timeline)
-        ids = {(step.vhost, step.id) for step in answer.steps if _may_see(parts, asker, step)}
+        if has_tag(asker, "monitoring"):
+            return answer
         steps = [
-            step
+            step if step.user in {asker.user, ""} else _replace(step, user="", client="")
             for step in answer.steps
-            # A state that is in no queue belongs to those who see its task.
-            if (step.state and not step.queue and (step.vhost, step.id) in ids)
-            or _may_see(parts, asker, step)
         ]
-        if not has_tag(asker, "monitoring"):
-            steps = [
-                step if step.user in {asker.user, ""} else _replace(step, user="", client="")
-                for step in steps
-            ]
-        return _replace(answer, steps=steps, summary=summary(steps))
+        return _replace(answer, steps=steps)
 
 
 _replace: Final = msgspec.structs.replace
 
 
-def _may_see(parts: NodeParts, asker: Asker, step: Step) -> bool:
-    try:
-        if step.queue:
-            parts.access.check(asker.user, step.vhost, "queue", step.queue, "read")
-        else:
-            name = step.exchange or "amq.default"
-            parts.access.check(asker.user, step.vhost, "exchange", name, "write")
-    except ResourceRefused:
-        return False
-    return True
+class _View(NamedTuple):
+    """What one search may look at. Nothing else may affect its answer, not even `is_cut`.
+
+    user: None for the node's owner. vhost: None for all that the user has.
+    """
+
+    parts: NodeParts
+    user: str | None
+    vhost: str | None
+
+    def has_vhost(self, vhost: str) -> bool:
+        model = self.parts.catalog.model
+        is_permitted = self.user is None or model.permission(self.user, vhost) is not None
+        return is_permitted and self.vhost in {None, vhost}
+
+    def has_queue(self, vhost: str, queue: str) -> bool:
+        """Whether a queue may be read. True for no queue at all, which `readable` decides."""
+        return self.has_vhost(vhost) and (not queue or self._may(vhost, "queue", queue, "read"))
+
+    def readable(self, steps: Sequence[Step]) -> list[Step]:
+        """Return the steps in queues that the user may read, or at exchanges it may write to."""
+        is_seen = [
+            self.has_queue(step.vhost, step.queue)
+            and (bool(step.queue) or self._may(step.vhost, "exchange", step.exchange, "write"))
+            for step in steps
+        ]
+        ids = {(step.vhost, step.id) for step in compress(steps, is_seen)}
+        return [
+            step
+            for step, is_own in zip(steps, is_seen, strict=True)
+            # A state that is in no queue belongs to those who see its task.
+            if is_own or (step.state and not step.queue and (step.vhost, step.id) in ids)
+        ]
+
+    def _may(self, vhost: str, kind: ResourceKind, name: str, right: Right) -> bool:
+        try:
+            if self.user is not None:
+                self.parts.access.check(self.user, vhost, kind, name, right)
+        except ResourceRefused:
+            return False
+        return True
 
 
 @operation(right=_ReadableSteps(), http="GET /api/trace/{value}")
@@ -104,20 +130,22 @@ async def trace(parts: NodeParts, value: str, vhost: str | None = None) -> Timel
             remedy="to turn tracing on, set it to a size such as 16MiB, and restart the node",
         )
     values = _spellings(value)
-    found, silent = await _collect(parts, values, vhost, since_ms=0, finds_children=True)
-    steps = [step for one in found for step in one.steps]
+    asker = current_asker.get()
+    view = _View(parts, None if asker is OWNER else asker.user, vhost)
+    found, silent = await _collect(view, values, since_ms=0, finds_children=True)
+    steps = view.readable([step for one in found for step in one.steps])
     # Deliveries and results of a task are recorded by its id, and by no other value.
     tasks = {step.id: step.is_child for step in steps if step.task and step.id not in values}
     if tasks:
         ids, since_ms = list(tasks)[:TASKS_MAX], min(step.at_ms for step in steps) - 60_000
-        more, _ = await _collect(parts, ids, vhost, since_ms=since_ms, finds_children=False)
+        more, _ = await _collect(view, ids, since_ms=since_ms, finds_children=False)
         found += more
         for step in (step for one in more for step in one.steps):
             if not tasks.get(step.id):
                 steps.append(step)
             elif step.state in {"SUCCESS", "FAILURE", "REVOKED"} or step.kind == "dead_lettered":
                 steps.append(_replace(step, is_child=True))
-    steps = in_order(steps)
+    steps = in_order(view.readable(steps))
     return Timeline(
         summary=summary(steps),
         steps=steps[-STEPS_MAX:],
@@ -138,48 +166,64 @@ def _spellings(value: str) -> list[str]:
 
 
 async def _collect(
-    parts: NodeParts, values: list[str], vhost: str | None, since_ms: int, *, finds_children: bool
+    view: _View, values: list[str], since_ms: int, *, finds_children: bool
 ) -> tuple[list[Timeline], list[str]]:
+    asked = {
+        "values": values,
+        "vhost": view.vhost,
+        "since_ms": since_ms,
+        "finds_children": finds_children,
+    }
+
+    async def without_user(node: NodeId) -> Timeline:  # older versions return all steps
+        return await view.parts.admin.ask(node, trace_here, within_s=SCAN_S + 1, **asked)
+
     found, silent = await ask_each(
-        parts,
-        trace_here,
-        within_s=SCAN_S + 1,
-        values=values,
-        vhost=vhost,
-        since_ms=since_ms,
-        finds_children=finds_children,
+        view.parts, trace_here, within_s=SCAN_S + 1, as_before=without_user, user=view.user, **asked
     )
     return list(found.values()), silent
 
 
 @operation(name="node trace")
 async def trace_here(
-    parts: NodeParts, values: list[str], vhost: str | None, since_ms: int, *, finds_children: bool
+    parts: NodeParts,
+    values: list[str],
+    vhost: str | None,
+    since_ms: int,
+    *,
+    finds_children: bool,
+    user: str | None = None,
 ) -> Timeline:
     """Return the steps for which this node has events, its own or copies."""
-    recorder = parts.directory.recorder
-    recorder.flush()
+    parts.directory.recorder.flush()
+    archive, view = parts.directory.recorder.archive, _View(parts, user, vhost)
     needles = _needles(values)
     steps: list[Step] = []
     began_s = turn_s = trio.current_time()
-    pages = sorted(recorder.archive.pages.items(), key=lambda item: -item[1].last_ms)
-    for key, page in pages:
-        if page.last_ms < since_ms:
-            break
+    visible = set(filter(view.has_vhost, set(archive.vhosts.values())))
+    # The pages of other virtual hosts come last: only those of older versions can have a match.
+    pages = [
+        (archive.vhosts[key] in visible, page.last_ms, key, page)
+        for key, page in archive.pages.items()
+        if page.last_ms >= since_ms
+    ]
+    is_cut = False
+    for is_visible, _, key, page in sorted(pages, reverse=True):
         if len(steps) > STEPS_MAX or trio.current_time() > began_s + SCAN_S:
-            return Timeline(steps=steps, is_cut=True)
+            is_cut = is_visible
+            break
         try:
             octets = bytes(page.octets())
         except zlib.error:
             continue  # another node's copy, in a form that this version doesn't know
         there = [needle for needle in needles if needle in octets]
         if there:
-            found = _steps(parts, key, octets, there, values, finds_children=finds_children)
-            steps += (step for step in found if vhost in {None, step.vhost})
+            steps += _steps(view, key, octets, there, values, finds_children=finds_children)
         if trio.current_time() > turn_s + TURN_S:
             await trio.lowlevel.checkpoint()
             turn_s = trio.current_time()
-    return Timeline(steps=steps, forgotten_ms=recorder.archive.forgotten_ms)
+    forgotten = (at_ms for name, at_ms in archive.forgotten_ms.items() if view.has_vhost(name))
+    return Timeline(steps=steps, is_cut=is_cut, forgotten_ms=max(forgotten, default=0))
 
 
 def _needles(values: Sequence[str]) -> list[bytes]:
@@ -192,7 +236,7 @@ def _needles(values: Sequence[str]) -> list[bytes]:
 
 
 def _steps(
-    parts: NodeParts,
+    view: _View,
     key: PageKey,
     octets: bytes,
     needles: Sequence[bytes],
@@ -200,9 +244,11 @@ def _steps(
     *,
     finds_children: bool,
 ) -> Iterator[Step]:
-    node = parts.catalog.model.node(key.node)
+    node = view.parts.catalog.model.node(key.node)
     name = f"node {key.node}" if node is None else node.name
     for group in groups_in(octets):
+        if not view.has_queue(group.vhost, group.queue):
+            continue
         is_history = run_of(group.queue) in values
         for position, mark in enumerate(group.marks):
             if not is_history and not any(map(mark.__contains__, needles)):
