@@ -397,6 +397,14 @@ class DeclareQueueNear(DeclareQueue, frozen=True, gc=False, tag=31):
     shards: tuple[Positive, ...]
 
 
+class RehashPassword(Command[User], frozen=True, gc=False, tag=32):
+    """Replace a user's password hash; refused as stale if it is no longer `old`."""
+
+    name: Name
+    old: PasswordHash
+    new: PasswordHash
+
+
 _NEEDS: Final[dict[type, int]] = {
     TellProgram: 2,
     SetParameter: 3,
@@ -406,6 +414,7 @@ _NEEDS: Final[dict[type, int]] = {
     PausePlacing: 3,
     GrowShards: 3,
     DeclareQueueNear: 4,
+    RehashPassword: 5,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]
@@ -436,7 +445,7 @@ class Refusal(msgspec.Struct, frozen=True, gc=False):
     not_allowed: it is the default or a predeclared exchange, a protected virtual host, the only
     node, a node that was removed, or one too many;
     limit: the virtual host has `limit` queues, as many as it may have;
-    stale: the node has started again since, or with a new data folder.
+    stale: the node has started again since, or with a new data folder; or the password has changed.
     """
 
     kind: RefusalKind

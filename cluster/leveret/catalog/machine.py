@@ -58,6 +58,7 @@ class CatalogMachine:
             c.AddVirtualHost: self._add_vhost,
             c.DeleteVirtualHost: self._delete_vhost,
             c.PutUser: users.put_user,
+            c.RehashPassword: users.rehash_password,
             c.DeleteUser: users.delete_user,
             c.SetPermission: users.set_permission,
             c.ClearPermission: users.clear_permission,

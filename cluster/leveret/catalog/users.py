@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from leveret.catalog import commands as c
 from leveret.catalog.model import NO_LIMIT, Model, Permission, TopicPermission, User
 
@@ -37,6 +39,13 @@ class Users:
             channels_max = NO_LIMIT if old is None else old.channels_max
         loopback_only = old is not None and old.loopback_only
         user = User(command.name, password, tags, loopback_only, connections_max, channels_max)
+        return c.put_entity(user, old, self._model.put_user, self._events)
+
+    def rehash_password(self, command: c.RehashPassword) -> c.Reply:
+        old = self._model.user(command.name)
+        if old is None or old.password != command.old:
+            return c.Refusal("stale", "user", command.name)
+        user = replace(old, password=command.new)
         return c.put_entity(user, old, self._model.put_user, self._events)
 
     def delete_user(self, command: c.DeleteUser) -> c.Reply:

@@ -8,14 +8,25 @@ Error texts are RabbitMQ's, because client suites match on them.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import ClassVar, Final, Literal, Protocol, TypeVar
 
 import trio
 
-from leveret.broker.passwords import hash_password, verify_password
+from leveret.broker.passwords import (
+    SALT_BYTES,
+    Hasher,
+    hash_password,
+    hash_slowly,
+    hasher_for,
+    needs_rehash,
+    verify_password,
+)
 from leveret.broker.patterns import Pattern
+from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
+from leveret.catalog.commands import RehashPassword
 from leveret.catalog.model import Model, PasswordHash, Permission, TopicPermission, User
 
 from .password_checks import HASHING_MAX, PasswordChecks
@@ -33,6 +44,12 @@ PERMISSIONS_MAX: Final = 1024
 NAMES_MAX: Final = 4096
 """Answers remembered for each compiled permission; at the limit it forgets all of them."""
 
+
+REHASH_WITHIN_S: Final = 1.0
+REHASH_EVERY_S: Final = 60.0
+"""How long a login waits for its new hash to be stored, and how often that is tried."""
+REHASH_WAITING_MAX: Final = 20
+"""Logins that wait for a new hash; each takes some 50 ms."""
 
 CLIENT_ID: Final = "{client_id}"
 """Stands for the client identifier of an MQTT client in the patterns of topic permissions."""
@@ -93,7 +110,8 @@ class Access:
         *,
         cache_key: bytes,
         in_thread: InThread,
-        hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password,
+        hash_password: Hasher = hash_password,
+        catalog: Catalog | None = None,
         loopback_only_users: bool = True,
     ) -> None:
         """Decide by `model`.
@@ -101,11 +119,15 @@ class Access:
         cache_key: 32 random bytes, new at each start; see `PasswordChecks`.
         in_thread: where passwords are hashed.
         hash_password: makes the records of new passwords.
+        catalog: stores passwords that are hashed again at a login; None: none are.
         loopback_only_users: False lets users marked loopback-only in from anywhere.
         """
         self._model = model
         self._in_thread = in_thread
         self.hash_password = hash_password
+        self._catalog = catalog
+        self._rehashed_s: dict[str, float] = {}
+        """When the node last tried to replace a user's hash."""
         self._keeps_loopback = loopback_only_users
         self._checks = PasswordChecks(model, secret=cache_key, verify=self._verify)
         self._limiter = trio.CapacityLimiter(HASHING_MAX)
@@ -113,13 +135,16 @@ class Access:
         self._rules: dict[tuple[str, str], _Rules] = {}
         self._topic_rules: dict[tuple[str, str, str, str | None], _Rules] = {}
 
-    async def new_password(self, password: bytes, salt: bytes) -> PasswordHash:
+    async def new_password(
+        self, password: bytes, salt: bytes, tags: Iterable[str] = ()
+    ) -> PasswordHash:
         """Return the record of a password, hashed in a thread; a checkpoint.
 
-        salt: 16 random bytes, fresh for each password.
+        salt: 16 random bytes, fresh for each password. tags: those of its user.
         """
         return await self._in_thread(
-            partial(self.hash_password, password, salt), limiter=self._new_passwords
+            partial(hasher_for(tags, self.hash_password), password, salt),
+            limiter=self._new_passwords,
         )
 
     async def authenticate(
@@ -134,13 +159,41 @@ class Access:
         Raises:
             LoginRefused: the text says why, for the log.
         """
+        while True:
+            record = self._record(name)
+            is_right = await self._checks.is_right(record, password, name=name, address=address)
+            if not is_right or record is None:
+                raise LoginRefused(f"user '{name}' - invalid credentials")
+            if self._record(name) == record:  # otherwise it has changed while it was compared
+                user = self.identify(name, is_loopback=is_loopback)
+                if not await self._rehash(user, record, password):
+                    return user
+
+    def _record(self, name: str) -> PasswordHash | None:
         user = self._model.user(name)
-        record = None if user is None else user.password
-        is_right = await self._checks.is_right(record, password, name=name, address=address)
-        current = self._model.user(name)  # it may have changed while its password was hashed
-        if not is_right or current is None or current.password != record:
-            raise LoginRefused(f"user '{name}' - invalid credentials")
-        return self.identify(name, is_loopback=is_loopback)
+        return None if user is None else user.password
+
+    async def _rehash(self, user: User, record: PasswordHash, password: bytes) -> bool:
+        """Remove a quick digest that the user must not have; return whether that was tried."""
+        if self._catalog is None or not needs_rehash(record, user.tags, self.hash_password):
+            return False
+        if RehashPassword(user.name, record, record).needs > self._model.format:
+            return False
+        now_s = trio.current_time()
+        self._rehashed_s = {
+            name: at_s for name, at_s in self._rehashed_s.items() if at_s > now_s - REHASH_EVERY_S
+        }
+        # If very many users log in at once, some keep their hashes until their next login.
+        is_busy = self._new_passwords.statistics().tasks_waiting >= REHASH_WAITING_MAX
+        if is_busy or user.name in self._rehashed_s:
+            return False
+        self._rehashed_s[user.name] = now_s
+        # With the same salt, nodes that do this at the same time get the same record.
+        work = partial(hash_slowly, password, record.salt[:SALT_BYTES])
+        slow = await self._in_thread(work, limiter=self._new_passwords)
+        with suppress(CatalogTimeout, ChangeRefused):
+            await self._catalog.change(RehashPassword(user.name, record, slow), REHASH_WITHIN_S)
+        return True
 
     def identify(self, name: str, *, is_loopback: bool) -> User:
         """Return the user of a client that has proved by other means to have this name.

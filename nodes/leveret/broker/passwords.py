@@ -1,8 +1,11 @@
 """Password records: how a password is stored, and how definitions write that. Pure.
 
-A password is stored as two scrypt digests. This release compares the quick one, so that a thousand
-devices can log in within seconds after a restart. Nodes of earlier releases compare the slow one,
-whose salt is the quick digest with its own salt: to them it is a salt like any other.
+A password is usually stored as two scrypt digests. This release compares the quick one, so that a
+thousand devices can log in within seconds after a restart. Nodes of earlier releases compare the
+slow one, whose salt is the quick digest with its own salt: to them it is a salt like any other.
+
+Whoever steals a record can test guesses against the quick digest, too. So users with a management
+tag get only the slow one, which is the record of the first release.
 """
 
 from __future__ import annotations
@@ -10,9 +13,15 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, TypeAlias
 
 from leveret.catalog.model import PasswordHash
+
+Hasher: TypeAlias = Callable[[bytes, bytes], PasswordHash]
+"""Makes the record of a password and a salt."""
+
+_MANAGEMENT_TAGS: Final = frozenset({"administrator", "monitoring", "policymaker", "management"})
 
 SALT_BYTES: Final = 16
 _QUICK_BYTES: Final = 32
@@ -44,8 +53,24 @@ def hash_password(password: bytes, salt: bytes) -> PasswordHash:
 
     salt: 16 random bytes, fresh for each password.
     """
-    salt += _scrypt(password, salt, _QUICK_COST, _QUICK_BYTES)
+    return hash_slowly(password, salt + _scrypt(password, salt, _QUICK_COST, _QUICK_BYTES))
+
+
+def hash_slowly(password: bytes, salt: bytes) -> PasswordHash:
+    """Return a record of `password` that has no quick digest."""
     return PasswordHash("scrypt", salt, _scrypt(password, salt, _SLOW_COST, 64))
+
+
+def hasher_for(tags: Iterable[str], configured: Hasher) -> Hasher:
+    """Return how a new password of a user with these tags is hashed."""
+    is_manager = not _MANAGEMENT_TAGS.isdisjoint(tags)
+    return hash_slowly if is_manager and configured is hash_password else configured
+
+
+def needs_rehash(record: PasswordHash, tags: Iterable[str], configured: Hasher) -> bool:
+    """Return whether a record has a quick digest that its user must not have."""
+    has_quick = record.algorithm == "scrypt" and not is_slow(record)
+    return has_quick and (configured is hash_slowly or not _MANAGEMENT_TAGS.isdisjoint(tags))
 
 
 def hash_as_rabbitmq(password: bytes, salt: bytes) -> PasswordHash:
@@ -72,7 +97,7 @@ def verify_password(record: PasswordHash, password: bytes) -> bool:
 
 
 def is_slow(record: PasswordHash) -> bool:
-    """Return whether a password takes long to compare: the record is of an earlier release."""
+    """Return whether a password takes long to compare: the record has no quick digest."""
     return record.algorithm == "scrypt" and len(record.salt) == SALT_BYTES
 
 

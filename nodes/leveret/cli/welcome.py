@@ -51,6 +51,8 @@ def node_welcome(
     name = endpoints.member.name if endpoints.member is not None else config.node.name
     urls = [url_of(address) for address in endpoints.amqp]
     urls += [url_of(address, tls=True) for address in endpoints.amqp_tls]
+    if not endpoints.has_guest:
+        urls = [url.replace("guest:guest", "USER:PASSWORD") for url in urls]
     rows = [
         ("clients", ", ".join(map(str, [*endpoints.amqp, *endpoints.amqp_tls]))),
         ("data", str(config.node.data_dir)),
@@ -118,8 +120,7 @@ def _block(title: str, rows: Sequence[tuple[str, str]], urls: Sequence[str]) -> 
     if urls:
         lines += ["  from Python, or with any client for RabbitMQ:"]
         lines += [f"      {line}" for line in program_lines(urls[0])]
-    lines += [
-        "  User guest with password guest works only from this machine (loopback).",
-        "  Stop with Ctrl-C or SIGTERM. A second signal stops it immediately.",
-    ]
+    if not urls or "guest:guest" in urls[0]:
+        lines += ["  User guest with password guest works only from this machine (loopback)."]
+    lines += ["  Stop with Ctrl-C or SIGTERM. A second signal stops it immediately."]
     return "\n".join(["", *lines, ""])

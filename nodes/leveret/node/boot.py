@@ -30,7 +30,7 @@ from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
 from leveret.broker.clients.services import Services
 from leveret.broker.directory import Directory
-from leveret.broker.passwords import hash_as_rabbitmq
+from leveret.broker.passwords import hash_as_rabbitmq, hash_slowly
 from leveret.broker.policies.in_force import Policies
 from leveret.broker.routing.router import Routers
 from leveret.broker.tracing.spans import Spans
@@ -70,7 +70,7 @@ from .operations.rates import Flows, RateMeter
 from .operations.registry import OPERATIONS
 from .outside import REAL, Outside
 from .span_export import export_spans
-from .start import forget_others, merge_later, register, unless_stopped, until_voters
+from .start import GUEST, forget_others, merge_later, register, unless_stopped, until_voters
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +99,8 @@ async def serve_until(
     """
     if config.node.password_hash == "rabbitmq":  # noqa: S105 - no password
         outside = replace(outside, hash_password=hash_as_rabbitmq)
+    elif config.node.password_hash == "slow_scrypt":  # noqa: S105 - likewise
+        outside = replace(outside, hash_password=hash_slowly)
     disk = outside.open_disk(config)
     try:
         become = partial(
@@ -244,7 +246,8 @@ async def _run(
                 await ports.serve(nursery)
                 nursery.start_soon(parts.processors.run)
                 parts.phase = "serving"
-                on_ready(parts.endpoints)
+                has_guest = ground.catalog.model.user(GUEST) is not None
+                on_ready(replace(parts.endpoints, has_guest=has_guest))
                 log.info(
                     "the node now serves clients",
                     extra={"node": ground.node, "boot": ground.identity.boot},
@@ -319,6 +322,7 @@ def _services(ground: Ground, supervisor: Supervisor, timers: Timers) -> Service
             cache_key=outside.secret_bytes(32),
             in_thread=outside.in_thread,
             hash_password=outside.hash_password,
+            catalog=catalog,
         ),
         timers=timers,
         random_bytes=outside.secret_bytes,

@@ -25,6 +25,8 @@ class Endpoints:
     stream_tls: tuple[Address, ...] = ()
     management: tuple[str, ...] = ()
     """URLs."""
+    has_guest: bool = True
+    """Whether the user `guest` exists."""
     peers: Address | None = None
     """None for a single node, which no other node may reach."""
     member: Membership | None = None

@@ -79,6 +79,7 @@ class Outside:
     memory: of the node's process.
     has_control_socket: whether an operator can reach the node through its data folder.
     management: serves browsers and tools by HTTP; None: nobody does.
+    keeps_guest: a new cluster has `guest` even if its definitions have users.
     newest_format: what the node's program knows; a simulation has nodes of older programs too.
     """
 
@@ -94,6 +95,7 @@ class Outside:
     hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password
     memory: Memory = field(default_factory=UnknownMemory)
     has_control_socket: bool = False
+    keeps_guest: bool = False
     management: Management | None = None
     newest_format: int = NEWEST_FORMAT
 

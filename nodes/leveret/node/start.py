@@ -12,13 +12,17 @@ from typing import Final, TypeVar
 
 import trio
 
+from leveret.broker.passwords import hasher_for
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
     AnyCommand,
     Bootstrap,
+    DeleteUser,
+    PutUser,
     Refusal,
     RegisterNode,
     RemoveNode,
+    SetPermission,
     TellProgram,
 )
 from leveret.consensus import Replicas
@@ -39,6 +43,7 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
+GUEST: Final = "guest"
 WAIT_LOG_S: Final = 5.0
 """How often a starting node says what it waits for."""
 LOOK_S: Final = 0.05
@@ -78,18 +83,24 @@ async def register(
     definitions = _definitions(config)
     start = Start(me.node, me.boot, outside.hash_password)
     wanted = await outside.in_thread(partial(_wanted, definitions, start))
+    is_guest_replaced = not outside.keeps_guest and _replaces_guest(wanted)
     while True:
         try:
             await catalog.barrier(WAIT_LOG_S)
             if catalog.model.cluster is None:
+                hasher = hasher_for(["administrator"], outside.hash_password)
                 password = await outside.in_thread(
-                    partial(outside.hash_password, b"guest", outside.secret_bytes(16))
+                    partial(hasher, b"guest", outside.secret_bytes(16))
                 )
                 await catalog.change(
-                    Bootstrap(member.cluster, config.consensus.shards, "guest", password),
+                    Bootstrap(member.cluster, config.consensus.shards, GUEST, password),
                     WAIT_LOG_S,
                 )
             _check_shards(config, catalog)
+            # Only the nodes that a cluster begins with are unknown here. They register afterwards,
+            # so a crash in between can't leave `guest` behind.
+            if is_guest_replaced and catalog.model.node(member.node) is None:
+                await catalog.change(DeleteUser(GUEST), WAIT_LOG_S)
             await catalog.change(
                 RegisterNode(
                     member.node,
@@ -158,6 +169,13 @@ def client_urls(amqp: AmqpSection, peer: Address) -> tuple[str, ...]:
     plain = amqp.advertise or reached(amqp.listen)
     secured = amqp.tls_advertise or reached(amqp.tls_listen)
     return (*(f"amqp://{address}" for address in plain), *(f"amqps://{at}" for at in secured))
+
+
+def _replaces_guest(wanted: Collection[Wanted]) -> bool:
+    """Return whether definitions have users of their own, and don't mention `guest`."""
+    users = {command.name for _, command in wanted if isinstance(command, PutUser)}
+    permitted = {command.user for _, command in wanted if isinstance(command, SetPermission)}
+    return bool(users) and GUEST not in users | permitted
 
 
 def _check_shards(config: NodeConfig, catalog: Catalog) -> None:

@@ -62,6 +62,7 @@ def outside(
         peer_sockets=peer_sockets,
         hash_password=_hash_password,
         management=management,
+        keeps_guest=True,  # the URLs that tests get log in as guest
     )
 
 

@@ -34,7 +34,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import check_pattern
 from leveret.broker.arguments import QUEUE_TYPES, check_exchange, check_queue
-from leveret.broker.passwords import hash_password, import_password_hash, is_known_hash
+from leveret.broker.passwords import hash_password, hasher_for, import_password_hash, is_known_hash
 from leveret.broker.routing.exchange_types import DELAYED, EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
 from leveret.catalog.commands import (
@@ -180,7 +180,8 @@ class UserDefinition(msgspec.Struct, omit_defaults=True):
             ValueError: the hash is neither one of RabbitMQ's nor one of ours.
         """
         if self.password:
-            return start.hash_password(self.password.encode(), secrets.token_bytes(16))
+            hasher = hasher_for(tag_names(self.tags), start.hash_password)
+            return hasher(self.password.encode(), secrets.token_bytes(16))
         if self.password_hash and self.has_known_hash:
             return import_password_hash(self.hashing_algorithm, self.password_hash)
         return None

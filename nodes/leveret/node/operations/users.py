@@ -144,7 +144,8 @@ async def change_password(parts: NodeParts, user: str, password: NewPassword) ->
       leveret ctl change_password guest
       openssl rand -base64 24 | tee secret | leveret ctl change_password ada
     """
-    hashed = await _hashed(parts, password)
+    known = parts.catalog.model.user(user)
+    hashed = await _hashed(parts, password, () if known is None else known.tags)
     await change(parts, PutUser(user, hashed, (), "password"))
     return Outcome(outcome="changed")
 
@@ -295,7 +296,7 @@ def _seen(parts: NodeParts, is_asked: Callable[[Permission], bool]) -> list[Perm
     )
 
 
-async def _hashed(parts: NodeParts, password: str) -> PasswordHash:
+async def _hashed(parts: NodeParts, password: str, tags: tuple[str, ...] = ()) -> PasswordHash:
     if not password:
         raise ControlError(
             "refused",
@@ -305,7 +306,7 @@ async def _hashed(parts: NodeParts, password: str) -> PasswordHash:
                 " `leveret ctl clear_password`"
             ),
         )
-    return await parts.access.new_password(password.encode(), parts.random_bytes(SALT_BYTES))
+    return await parts.access.new_password(password.encode(), parts.random_bytes(SALT_BYTES), tags)
 
 
 class PermissionAnswer(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,132 @@
+"""Which users a new cluster has, and which form their password hashes get."""
+
+import json
+from dataclasses import replace
+
+import pytest
+import trio
+
+from leveret.broker.access import LoginRefused
+from leveret.broker.passwords import export_password_hash, hash_password, hash_slowly, is_slow
+from leveret.catalog import ChangeRefused
+from leveret.catalog.commands import PutUser, RehashPassword
+from leveret.node import boot
+from tests.support.http_api import managed
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+QUICK = hash_password(b"secret", bytes(16))
+ADA = {"name": "ada", "password": "ada", "tags": "administrator"}
+EVERYTHING = {"vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}
+
+
+@pytest.fixture
+def outside(monkeypatch):
+    """A dictionary of what the nodes' `Outside` gets in place of the test brokers' defaults."""
+    changes, run = {}, boot._open_and_run
+
+    def changed(stop, config, member, disk, on_ready, outside, stop_app):
+        return run(stop, config, member, disk, on_ready, replace(outside, **changes), stop_app)
+
+    monkeypatch.setattr(boot, "_open_and_run", changed)
+    return changes
+
+
+def with_definitions(tmp_path, **definitions):
+    file = tmp_path / "definitions.json"
+    file.write_text(json.dumps(definitions))
+    return {"node.definitions": str(file)}
+
+
+def names(here):
+    return sorted(user.name for user in here.parts[1].catalog.model.users())
+
+
+async def log_in(here, name, password=b"secret", node=1):
+    return await here.parts[node].access.authenticate(name, password, is_loopback=True)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "definitions", "expected"),
+    [
+        (1, {"users": [ADA]}, ["ada"]),
+        (3, {"users": [ADA]}, ["ada"]),
+        (1, {"users": [ADA], "permissions": [{"user": "guest", **EVERYTHING}]}, ["ada", "guest"]),
+        (1, {"users": [{"name": "broken", "password_hash": "AAAA"}]}, ["guest"]),
+        (1, {"vhosts": [{"name": "shop"}]}, ["guest"]),
+    ],
+)
+async def test_given_users_replace_guest(tmp_path, outside, nodes, definitions, expected):
+    outside["keeps_guest"] = False
+    async with managed(nodes, **with_definitions(tmp_path, **definitions)) as here:
+        assert expected == names(here)
+
+
+async def test_an_existing_cluster_keeps_its_guest(tmp_path, outside):
+    outside["keeps_guest"] = False
+    async with managed(**with_definitions(tmp_path)) as here:
+        with_definitions(tmp_path, users=[ADA])
+        await here.cluster.restart(1)
+
+        assert ["ada", "guest"] == names(here)
+
+
+async def test_new_passwords_of_managers_have_no_quick_digest(outside):
+    outside["hash_password"] = hash_password
+    async with managed() as here:
+        for name, tags in (("ada", "monitoring"), ("meter", "impersonator")):
+            await here.api.call("PUT", f"/api/users/{name}", {"password": name, "tags": tags})
+        users = here.parts[1].catalog.model.users()
+
+    expected = {"guest": True, "ada": True, "meter": False}
+    assert expected == {user.name: is_slow(user.password) for user in users}
+
+
+@pytest.mark.parametrize(
+    ("tags", "setting", "is_rehashed"),
+    [(("management",), "scrypt", True), ((), "scrypt", False), ((), "slow_scrypt", True)],
+)
+async def test_a_login_removes_the_quick_digest(tags, setting, is_rehashed):
+    async with managed(3, **{"node.password_hash": setting}) as here:
+        await trio.sleep(5)  # until the nodes have agreed on their format
+        await here.parts[1].catalog.change(PutUser("ada", QUICK, tags), 10)
+        await trio.sleep(1)
+        with pytest.raises(LoginRefused):
+            await log_in(here, "ada", b"wrong")
+        async with trio.open_nursery() as nursery:
+            for node in (1, 1, 2, 3):
+                nursery.start_soon(log_in, here, "ada", b"secret", node)
+        record = (await log_in(here, "ada")).password
+
+    assert is_rehashed == (record != QUICK)
+    # The first release knows this form.
+    assert is_rehashed == (export_password_hash(record)[0] == "leveret_password_hashing_scrypt")
+
+
+async def test_the_hash_stays_until_all_nodes_are_upgraded(outside):
+    outside["newest_format"] = 4
+    async with managed() as here:
+        await trio.sleep(5)
+        await here.parts[1].catalog.change(PutUser("ada", QUICK, ("management",)), 10)
+
+        assert QUICK == (await log_in(here, "ada")).password
+
+
+async def test_a_manager_logs_in_without_a_majority():
+    async with managed(3) as here:
+        await trio.sleep(5)
+        await here.parts[1].catalog.change(PutUser("ada", QUICK, ("management",)), 10)
+        for node in (2, 3):
+            await here.cluster.kill(node)
+
+        assert QUICK == (await log_in(here, "ada")).password
+
+
+async def test_a_rehash_does_not_undo_a_change_of_password():
+    async with managed() as here:
+        await trio.sleep(5)
+        catalog = here.parts[1].catalog
+        await catalog.change(PutUser("ada", None, ()), 10)
+
+        with pytest.raises(ChangeRefused):
+            await catalog.change(RehashPassword("ada", QUICK, hash_slowly(b"secret", b"s")), 10)
