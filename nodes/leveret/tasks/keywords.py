@@ -1,4 +1,4 @@
-"""Celery's names for parameters that Leveret has published under other names."""
+"""Second names for parameters that Celery and a release of Leveret name differently."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ def also_named(**ours: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
         def call(*args: Any, **kwargs: Any) -> R:
             return function(*args, **{ours.get(name, name): one for name, one in kwargs.items()})
 
+        vars(call)["aliases"] = ours
         return call
 
     return decorate

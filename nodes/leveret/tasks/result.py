@@ -26,6 +26,7 @@ from .exceptions import (
     TimeoutError,  # noqa: A004
 )
 from .ids import process_mark
+from .keywords import also_named
 from .result_base import ResultBase, control_options
 from .within import (
     allow_join_result,  # noqa: F401 - where Celery has it
@@ -596,6 +597,7 @@ class GroupResult(ResultSet[T]):
 class EagerResult(AsyncResult[T]):
     """The result of a task that ran where it was called."""
 
+    @also_named(value="ret_value")
     def __init__(
         self,
         id: str,  # noqa: A002 - Celery's name

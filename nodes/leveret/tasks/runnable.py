@@ -24,6 +24,7 @@ from .exceptions import (
     WorkerLostError,
 )
 from .message import Event, in_utc, moment
+from .parameters import signature_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -197,7 +198,7 @@ class Runnable(Generic[P, R, T]):
         if not self.typing:
             return
         if self._parameters is None:
-            self._parameters = inspect.signature(self.run)
+            self._parameters = signature_of(self.run)
         shape = len(args), *kwargs
         if shape == self._shape:
             return
@@ -215,7 +216,7 @@ class Runnable(Generic[P, R, T]):
         """
         if errback["immutable"]:
             return False
-        signature = inspect.signature(self.run)
+        signature = signature_of(self.run)
         if isinstance(self.run, partial) or not hasattr(self, "__wrapped__"):
             try:
                 signature.bind(None, *errback["args"], **errback["kwargs"])

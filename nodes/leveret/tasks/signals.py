@@ -13,13 +13,14 @@ any other, but in the handlers of a start, which may decide that there is none.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import threading
 import weakref
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, overload
+
+from .parameters import signature_of
 
 log = logging.getLogger(__name__)
 
@@ -186,7 +187,7 @@ class Once(Signal):
         """Pass Celery's keyword arguments, or only the sender if the handler doesn't take them."""
         named = {"signal": self, "sender": sender, "source": getattr(sender, "conf", None), **said}
         try:
-            inspect.signature(handler).bind(**named)
+            signature_of(handler).bind(**named)
         except (TypeError, ValueError):
             return handler(sender, **said)
         return handler(**named)

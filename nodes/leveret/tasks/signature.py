@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from .current import current_app
 from .endpoint import Endpoint
 from .exceptions import ImproperlyConfigured
+from .keywords import also_named
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -438,6 +439,7 @@ _stampers: Final[list[Stamper]] = []
 """The one that there is; `app` enters it."""
 
 
+@also_named(task="varies")
 def signature(varies: Any, *args: Any, app: Caller | None = None, **options: Any) -> Signature:
     """Return the signature of a task that is named, or the one that plain values tell; or a copy.
 

@@ -18,6 +18,7 @@ from .current import current_app
 from .eager import as_received, run_here
 from .exceptions import ImproperlyConfigured
 from .keywords import also_named
+from .parameters import signature_of
 from .runnable import Runnable
 from .running import Replaced
 from .signature import Signature
@@ -98,8 +99,8 @@ class Task(Runnable[P, R, T]):
         method = getattr(Task, name, None)
         if inspect.isfunction(value) and inspect.isfunction(method):
             own, wanted = (
-                list(inspect.signature(value).parameters),
-                inspect.signature(method).parameters,
+                list(signature_of(value).parameters),
+                signature_of(method).parameters,
             )
             # Earlier versions passed no `self`, so a function without room for it gets none.
             if own[:1] in (["self"], ["task"]) or len(own) >= len(wanted):

@@ -14,6 +14,7 @@ from typing import Any
 
 from .current import current_task
 from .exceptions import ImproperlyConfigured
+from .parameters import signature_of
 
 
 def validating(function: Callable[..., Any], options: Mapping[str, Any]) -> Callable[..., Any]:
@@ -30,7 +31,7 @@ def validating(function: Callable[..., Any], options: Mapping[str, Any]) -> Call
         raise ImproperlyConfigured(
             "tasks with pydantic=True need the package pydantic: pip install pydantic"
         ) from None
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     written = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
 
     @functools.cache

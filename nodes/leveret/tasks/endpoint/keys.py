@@ -7,7 +7,6 @@ whose it is. Without a mark it is of a caller that is just calling, or died: it 
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from typing import Any, Final
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
 from leveret.tasks.content import plain
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.parameters import signature_of
 
 from .batch import Batch, Outgoing
 from .steps import SLEEP, Step, Steps
@@ -127,7 +127,7 @@ def check_key(option: str, chosen: object, function: Callable[..., Any], name: s
     """Raise ImproperlyConfigured if an option cannot say what makes the key of a task's calls."""
     if chosen is None or isinstance(chosen, bool) or callable(chosen):
         return
-    known = list(inspect.signature(function).parameters)
+    known = list(signature_of(function).parameters)
     fields = [chosen] if isinstance(chosen, str) else chosen
     if not isinstance(fields, list | tuple) or not set(fields) <= set(known):
         raise ImproperlyConfigured(
@@ -147,7 +147,7 @@ def value_of(
         return None
     if callable(chosen):
         return chosen(*args, **kwargs)
-    bound = inspect.signature(function).bind(*args, **kwargs)
+    bound = signature_of(function).bind(*args, **kwargs)
     bound.apply_defaults()
     if chosen is True:
         return dict(bound.arguments)

@@ -11,6 +11,8 @@ from operator import attrgetter
 from threading import RLock
 from typing import Any, TypeVar
 
+from leveret.tasks.parameters import signature_of
+
 T = TypeVar("T")
 
 
@@ -212,24 +214,29 @@ def pass1(arg: T, *_args: object, **_kwargs: object) -> T:
 
 def fun_accepts_kwargs(fun: Callable[..., Any]) -> bool:
     """Whether a function takes arguments of any name."""
-    parameters = inspect.signature(fun).parameters.values()
+    parameters = signature_of(fun).parameters.values()
     return any(one.kind is inspect.Parameter.VAR_KEYWORD for one in parameters)
 
 
 def fun_takes_argument(name: str, fun: Callable[..., Any], position: int | None = None) -> bool:
     """Whether a function can take an argument: by its name, or at this position."""
-    found = inspect.getfullargspec(fun)
-    return bool(
-        found.varkw
-        or found.varargs
-        or (len(found.args) >= position if position else name in found.args)
-    )
+    names, takes_more = _positional(fun)
+    is_named = len(names) >= position if position else name in names
+    return is_named or takes_more or fun_accepts_kwargs(fun)
 
 
 def arity_greater(fun: Callable[..., Any], n: int) -> bool:
     """Whether a function takes more than so many positional arguments."""
-    found = inspect.getfullargspec(fun)
-    return bool(found.varargs) or len(found.args) > n
+    names, takes_more = _positional(fun)
+    return takes_more or len(names) > n
+
+
+def _positional(fun: Callable[..., Any]) -> tuple[list[str], bool]:
+    """Return the positional parameters, with `self` as in Celery, and whether there is `*args`."""
+    unbound = fun.__func__ if inspect.ismethod(fun) else fun
+    parameters = signature_of(unbound).parameters.values()
+    names = [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
+    return names, any(one.kind is one.VAR_POSITIONAL for one in parameters)
 
 
 def head_from_fun(fun: Callable[..., Any], bound: bool = False) -> Callable[..., None]:  # noqa: FBT001, FBT002
@@ -240,7 +247,7 @@ def head_from_fun(fun: Callable[..., Any], bound: bool = False) -> Callable[...,
     Raises:
         TypeError: by that function, if the arguments don't fit.
     """
-    signature = inspect.signature(fun)
+    signature = signature_of(fun)
     if bound:
         signature = signature.replace(parameters=list(signature.parameters.values())[1:])
 

@@ -11,6 +11,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from uuid import UUID
 
 from leveret.tasks.endpoint.awaiting import on_asyncio
+from leveret.tasks.parameters import signature_of
 from leveret.tasks.runnable import Runnable
 
 from .nursery import Nursery
@@ -32,7 +33,7 @@ class Definition:
             raise ValueError(f"the name of a workflow must not contain a slash: {name!r}")
         self.function = function
         self.name = name
-        self._parameters = inspect.signature(function)
+        self._parameters = signature_of(function)
 
     def __call__(self, *_: object, **__: object) -> NoReturn:
         raise TypeError(

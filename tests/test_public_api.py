@@ -1,0 +1,103 @@
+"""Whatever a program could call in a release, it can still call in the same way."""
+
+import json
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from leveret.tasks import App, EagerResult, signature
+from tests.support import public_api, released
+
+MODULES = [
+    *("leveret.amqp", "leveret.client", "leveret.client.blocking"),
+    *("leveret.testing", "leveret.testing.blocking", "leveret.testing.tasks"),
+    *("leveret.testing.workflows", "leveret.tasks", "leveret.tasks.workflows"),
+    *("leveret.amqp.blocked", "leveret.client.tracing", "leveret.tasks.bootsteps"),
+    *("leveret.tasks.events.snapshot", "leveret.tasks.exceptions", "leveret.tasks.kombu"),
+    *("leveret.tasks.schedules", "leveret.tasks.signals", "leveret.tasks.sqlalchemy"),
+    *("leveret.tasks.stamps", "leveret.tasks.states", "leveret.tasks.tracing"),
+    "leveret.tasks.control",
+]
+"""The packages of docs/reference/versions.md, and the modules that the guides use."""
+TOLD_APART_BY_TYPE = {
+    "leveret.tasks.GroupResult.restore: backend has taken the place of app",
+    "leveret.tasks.control.Control.ping: destination has taken the place of timeout",
+}
+"""These take either argument in that place."""
+EITHER = "POSITIONAL_OR_KEYWORD"
+KEYWORD = {EITHER, "KEYWORD_ONLY"}
+POSITIONAL = {EITHER, "POSITIONAL_ONLY"}
+
+
+def find(name):
+    """Return what has this name today. An app gets some of its attributes when it is made."""
+    module = max((one for one in MODULES if name.startswith(f"{one}.")), key=len)
+    owner, _, member = name.removeprefix(f"{module}.").partition(".")
+    found = getattr(import_module(module), owner)
+    if found is App and member and not hasattr(App, member):
+        found = App(set_as_current=False)
+    return getattr(found, member) if member else found
+
+
+def problems(before, now):
+    """Yield how calls that fitted the parameters `before` don't fit those of `now`."""
+    kinds = {kind for _, kind, _, _ in now}
+    new_name = {old: name for name, kind, _, others in now for old in (name, *others) if kind in KEYWORD}
+    places = [[name, *others] for name, kind, _, others in now if kind in POSITIONAL]
+    for place, (name, kind, _, _) in enumerate(before):
+        if kind in KEYWORD and name not in new_name and "VAR_KEYWORD" not in kinds:
+            yield f"{name}= is gone"
+        elif kind.startswith("VAR") and kind not in kinds:
+            yield f"*{name} is gone"
+        elif kind in POSITIONAL and place >= len(places) and "VAR_POSITIONAL" not in kinds:
+            yield f"{name} can't be given by position"
+        elif kind == EITHER and place < len(places) and name not in places[place]:
+            yield f"{places[place][0]} has taken the place of {name}"
+    given = {new_name.get(name) for name, _, is_required, _ in before if is_required}
+    only_by_place = sum(kind == "POSITIONAL_ONLY" and needed for _, kind, needed, _ in before)
+    for name, _, is_required, _ in now[only_by_place:]:
+        if is_required and name not in given:
+            yield f"{name} is now required"
+
+
+@pytest.mark.parametrize("commit", released.COMMITS.values())
+def test_the_names_and_signatures_of_a_release_still_work(tmp_path, commit):
+    environment = released.environment(tmp_path, commit)
+    # The installed package would supply the packages that the release lacks.
+    modules = [one for one in MODULES if tmp_path.joinpath("nodes", *one.split(".")[:2]).exists()]
+    command = [sys.executable, "-P", public_api.__file__, *modules]
+    api = json.loads(subprocess.check_output(command, env=environment, cwd=tmp_path))
+    broken = []
+    for name, before in api.items():
+        try:
+            thing = find(name)
+        except (AttributeError, ImportError):
+            broken.append(f"{name} is gone")
+            continue
+        if before is not None and (now := public_api.parameters(thing)) is not None:
+            broken += (f"{name}: {problem}" for problem in problems(before, now))
+
+    assert len(api) > 300
+    assert [] == [one for one in broken if one not in TOLD_APART_BY_TYPE]
+
+
+@pytest.mark.parametrize(
+    ("now", "problem"),
+    [
+        (lambda a, c=1, **more: None, "c has taken the place of b"),
+        (lambda a: None, "b= is gone"),
+        (lambda a, *, b=1: None, "b can't be given by position"),
+        (lambda a, b: None, "b is now required"),
+    ],
+)
+def test_a_changed_signature_is_noticed(now, problem):
+    before = public_api.parameters(lambda a, b=1: None)
+
+    assert [problem] == list(problems(before, public_api.parameters(now)))
+
+
+def test_parameters_are_known_by_their_earlier_names():
+    assert signature("add", (1,)) == signature(task="add", args=(1,))
+    assert 1 == EagerResult("id", value=1, state="SUCCESS").get()
