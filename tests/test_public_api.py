@@ -1,11 +1,16 @@
 """Whatever a program could call in a release, it can still call in the same way."""
 
 import json
+import re
 import subprocess
 import sys
-from importlib import import_module
+import tomllib
+from importlib import import_module, metadata
+from itertools import chain
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from leveret.tasks import App, EagerResult, signature
 from tests.support import public_api, released
@@ -44,12 +49,14 @@ def find(name):
 def problems(before, now):
     """Yield how calls that fitted the parameters `before` don't fit those of `now`."""
     kinds = {kind for _, kind, _, _ in now}
-    new_name = {old: name for name, kind, _, others in now for old in (name, *others) if kind in KEYWORD}
+    new_name = {
+        old: name for name, kind, _, others in now for old in (name, *others) if kind in KEYWORD
+    }
     places = [[name, *others] for name, kind, _, others in now if kind in POSITIONAL]
     for place, (name, kind, _, _) in enumerate(before):
         if kind in KEYWORD and name not in new_name and "VAR_KEYWORD" not in kinds:
             yield f"{name}= is gone"
-        elif kind.startswith("VAR") and kind not in kinds:
+        elif kind == "VAR_POSITIONAL" and kind not in kinds:
             yield f"*{name} is gone"
         elif kind in POSITIONAL and place >= len(places) and "VAR_POSITIONAL" not in kinds:
             yield f"{name} can't be given by position"
@@ -101,3 +108,26 @@ def test_a_changed_signature_is_noticed(now, problem):
 def test_parameters_are_known_by_their_earlier_names():
     assert signature("add", (1,)) == signature(task="add", args=(1,))
     assert 1 == EagerResult("id", value=1, state="SUCCESS").get()
+
+
+@pytest.mark.parametrize("source", sorted(released.ROOT.glob("nodes/**/*.c")), ids=lambda c: c.name)
+def test_a_compiled_module_uses_nothing_that_newer_headers_break_for_older_pythons(source):
+    code = re.sub(r"/\*.*?\*/", "", source.read_text(), flags=re.DOTALL)
+
+    assert [] == re.findall(r'Py_RETURN_\w+|"[\w!&|()]*[syzuU]#', code)
+
+
+def test_whatever_the_package_imports_is_a_declared_dependency():
+    project = tomllib.loads((released.ROOT / "pyproject.toml").read_text())["project"]
+    extras = (one for name, one in project["optional-dependencies"].items() if name != "test")
+    declared = {Requirement(line).name for line in chain(project["dependencies"], *extras)}
+    imported = {
+        name
+        for folder in ("cluster", "nodes")
+        for path in (released.ROOT / folder / "leveret").rglob("*.py")
+        for name in re.findall(r"^(?:from|import) (\w+)", path.read_text(), re.MULTILINE)
+    }
+    packages = metadata.packages_distributions()
+    needed = {canonicalize_name(one) for name in imported for one in packages.get(name, [])}
+
+    assert set() == needed - declared - {"leveret", "pytest"}  # pytest loads the plug-in

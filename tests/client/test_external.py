@@ -50,7 +50,9 @@ class Certified:
             json.dumps(
                 {
                     "users": [{"name": user, "password_hash": "", "tags": ""}],
-                    "permissions": [{"user": user, "vhost": "/", **rights}],
+                    "permissions": [
+                        {"user": one, "vhost": "/", **rights} for one in (user, "guest")
+                    ],
                 }
             )
         )

@@ -38,7 +38,9 @@ def is_ours(thing):
 def members(kind):
     """Yield the public attributes of a class, with their signatures."""
     for name in dir(kind):
-        if not name.startswith("_") and any(name in vars(one) for one in kind.__mro__ if is_ours(one)):
+        if not name.startswith("_") and any(
+            name in vars(one) for one in kind.__mro__ if is_ours(one)
+        ):
             value = getattr(kind, name, None)
             yield name, parameters(value) if inspect.isroutine(value) else None
 

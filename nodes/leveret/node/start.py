@@ -83,7 +83,7 @@ async def register(
     definitions = _definitions(config)
     start = Start(me.node, me.boot, outside.hash_password)
     wanted = await outside.in_thread(partial(_wanted, definitions, start))
-    is_guest_replaced = not outside.keeps_guest and _replaces_guest(wanted)
+    is_guest_replaced = _replaces_guest(wanted) and not outside.keeps_guest
     while True:
         try:
             await catalog.barrier(WAIT_LOG_S)

@@ -3,7 +3,9 @@
    `take_entries` reads bytes that come from a stranger. It handles only frames in which every entry
    is valid. For any other frame it returns None, and the loop in codec.py finds out what is wrong.
 
-   Like amqp/messages.c, this module uses only the stable ABI, and no Py_RETURN_ macro. */
+   Like amqp/messages.c, this module uses only the stable ABI, and no Py_RETURN_ macro. Nor does
+   it use an argument format with a length: compiled with the headers of Python 3.13 or later, those
+   fail on 3.11 and 3.12. */
 
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030b0000
@@ -26,13 +28,15 @@ number(const uint8_t *octets, int size)
 static PyObject *
 take_entries(PyObject *self, PyObject *args)
 {
-    const uint8_t *data;
-    Py_ssize_t length, at, end, count;
+    PyObject *bytes;
+    Py_ssize_t at, end, count;
     unsigned long long size_max, uncompressed_max, messages = 0;
-    if (!PyArg_ParseTuple(args, "y#nnnKK", &data, &length, &at, &end, &count, &size_max,
+    if (!PyArg_ParseTuple(args, "SnnnKK", &bytes, &at, &end, &count, &size_max,
                           &uncompressed_max)) {
         return NULL;
     }
+    const uint8_t *data = (const uint8_t *)PyBytes_AsString(bytes);
+    Py_ssize_t length = PyBytes_Size(bytes);
     if (at < 0 || at > end || end > length || count < 0 || count > (end - at) / (ID + SIZE)) {
         return Py_NewRef(Py_None);
     }
@@ -128,13 +132,13 @@ folded(uint32_t state, const uint8_t *data, size_t size)
 static PyObject *
 checksum(PyObject *self, PyObject *args)
 {
-    const uint8_t *data;
-    Py_ssize_t size;
+    PyObject *bytes;
     unsigned int value;
-    if (!PyArg_ParseTuple(args, "y#I", &data, &size, &value)) {
+    if (!PyArg_ParseTuple(args, "SI", &bytes, &value)) {
         return NULL;
     }
-    return PyLong_FromUnsignedLong(~folded(~value, data, size));
+    const uint8_t *data = (const uint8_t *)PyBytes_AsString(bytes);
+    return PyLong_FromUnsignedLong(~folded(~value, data, PyBytes_Size(bytes)));
 }
 
 static PyMethodDef with_pclmul[] = {{"crc32", checksum, METH_VARARGS, NULL}, {0}};
