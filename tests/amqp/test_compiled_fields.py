@@ -104,7 +104,9 @@ def test_no_reference_is_lost_or_kept() -> None:
     table = {"a": [None, True, False], "b": fields.Long(1), "c": {"d": None}}
     data = fields.encode_table(table)
     header = Properties(headers=table, type="t").encode(0)
-    shared = (None, True, False, table, data, header, fields.Long)
+    # From Python 3.12 on, these are immortal, and their counts mean nothing.
+    constants = (None, True, False) if sys.version_info < (3, 12) else ()
+    shared = (*constants, table, data, header, fields.Long)
     before = [sys.getrefcount(one) for one in shared]
 
     for _ in range(1_000):
