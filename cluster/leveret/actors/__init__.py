@@ -4,7 +4,8 @@ Actors tell; edges (socket readers, HTTP handlers, the command line) ask and wai
 trio and nothing of Leveret.
 """
 
-from leveret.actors.actor import Actor, EndBatch, Probe
+from leveret.actors.actor import Actor, EndBatch, EndSlice, Probe
+from leveret.actors.pacing import Pacer, is_slice_over, paced
 from leveret.actors.ref import (
     ActorError,
     ActorStopped,
@@ -23,7 +24,9 @@ __all__ = [
     "ActorError",
     "ActorStopped",
     "EndBatch",
+    "EndSlice",
     "MailboxFull",
+    "Pacer",
     "Probe",
     "Ref",
     "RefStatistics",
@@ -32,6 +35,8 @@ __all__ = [
     "Timer",
     "Timers",
     "Turn",
+    "is_slice_over",
+    "paced",
     "supervise",
     "tell",
     "this_turn",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, Never
 
 from leveret.actors.ref import M_contra, Ref
@@ -13,6 +13,14 @@ class EndBatch(Exception):
 
     The message counts as handled.
     """
+
+
+class EndSlice(EndBatch):
+    """As `EndBatch`; the next batch starts only after `wait` has returned (see `pacing`)."""
+
+    def __init__(self, wait: Callable[[], Awaitable[None]]) -> None:
+        super().__init__()
+        self.wait = wait
 
 
 class Actor(Generic[M_contra]):

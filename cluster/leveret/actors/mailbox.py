@@ -7,13 +7,13 @@ has too much to do for one turn, or is at its end.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 import trio
 from trio.lowlevel import Abort, RaiseCancelT
 
-from leveret.actors.actor import Actor, EndBatch, Probe
+from leveret.actors.actor import Actor, EndBatch, EndSlice, Probe
 from leveret.actors.ref import ActorStopped, Ref, _Owed
 
 # Messages between two flushes, which bounds the wait of a ready neighbour: about 1 ms at 4 µs each.
@@ -88,7 +88,7 @@ class Mailbox(Ref[M]):
             self._queued_max = count
         if self._probe is not None:
             self._began_s = trio.current_time()
-        done = 1
+        done, wait = 1, None
         try:
             try:
                 if count == 1:  # most often, while a program works one message at a time
@@ -98,9 +98,12 @@ class Mailbox(Ref[M]):
                     receive, take = actor.receive, queue.popleft
                     for done in range(1, count + 1):  # noqa: B007 - for whoever ends the batch
                         receive(take())
-            except EndBatch:
+            except EndBatch as end:
                 count, weight = done, BATCH_MAX
+                wait = end.wait if isinstance(end, EndSlice) else None
             rest = actor.flush()
+            if wait is not None:
+                rest = _in_order(rest, wait)
             if rest is not None:
                 self._taken, self._rest = count, rest
             elif self._edges is None and self._probe is None:
@@ -158,3 +161,9 @@ class Mailbox(Ref[M]):
         for request in requests:
             del self._owed[request]
             request.fail(ActorStopped(f"{self.name}: {reason}"))
+
+
+async def _in_order(rest: Awaitable[None] | None, wait: Callable[[], Awaitable[None]]) -> None:
+    if rest is not None:
+        await rest
+    await wait()

@@ -13,6 +13,7 @@ task itself is kept. The edges that wait for room are many and rare, and share a
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar, cast
 
@@ -176,6 +177,14 @@ class Ref(Generic[M_contra]):
                 self._turn.ready.append(self)  # type: ignore[arg-type]  # it is a `Mailbox`
             else:
                 self._wake()
+
+    def put_back(self, message: M_contra) -> None:
+        """Queue `message` before all others. For the actor itself: the rest of what it received."""
+        self._queue.appendleft(message)
+
+    def peek(self) -> Iterator[object]:
+        """Iterate over the messages that wait now."""
+        return iter(self._queue)
 
     async def ask(self, request: Request[R], *, within_s: float) -> R:
         """Tell `request` and wait for its answer. For edges; an actor takes replies as messages.
