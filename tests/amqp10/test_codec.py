@@ -180,7 +180,7 @@ def test_of_a_message_that_is_too_large_nothing_is_kept() -> None:
     kept = made.unfinished_bytes
     (last,) = made.receive(frame_of(0, said.Transfer(0), b"x"))
 
-    assert 0 == kept
+    assert kept == last.first.size_bytes
     assert isinstance(last, Message)
     assert last.is_too_large
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp10.errors import Failure
 from leveret.amqp10.filters import compile_selector, take_selector
 from leveret.amqp10.messages import converted
 from leveret.amqp10.sql import SQL_MAX, SqlError, compile_sql
@@ -170,13 +173,51 @@ def test_filters_look_at_fields(descriptor: str, value: object, is_wanted: bool)
     assert (given, is_wanted) == (taken, compile_selector(selector, lambda: 0)(record))
 
 
-def test_filters_that_mean_nothing_are_not_in_force() -> None:
-    wrong = {
-        "a": Described(Symbol("amqp:sql-filter"), "count >"),
-        "b": Described(Symbol("amqp:properties-filter"), {}),
-        "c": Described(Symbol("hare"), "x"),
-        "d": "x",
-        "e": Described(Symbol("apache.org:selector-filter:string"), "JMSRedelivered"),
-    }
+JMS = Symbol("apache.org:selector-filter:string")
 
-    assert ({}, None) == take_selector(wrong, lambda: 0)
+
+def test_unknown_filters_are_not_in_force() -> None:
+    unknown = {"c": Described(Symbol("hare"), "x"), "d": "x"}
+    of_event_hubs = {"e": Described(JMS, "amqp.annotation.x-opt-offset > '-1'")}
+
+    assert ({}, None) == take_selector(unknown, lambda: 0)
+    assert ({}, None) == take_selector(of_event_hubs, lambda: 0, is_stream=True)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "reason"),
+    [
+        (Described(Symbol("amqp:sql-filter"), "count >"), "unexpected"),
+        (Described(Symbol("amqp:sql-filter"), 5), "must be a string"),
+        (Described(Symbol("amqp:properties-filter"), {}), "1 to 16 fields"),
+        (Described(JMS, "JMSRedelivered"), "JMSRedelivered is not supported"),
+        (Described(JMS, f"a LIKE '%{'a_' * 257}%'"), "take too long"),
+        ("region = 'eu'", "its descriptor must be"),
+    ],
+)
+def test_an_invalid_filter_is_refused_with_the_reason(wanted: object, reason: str) -> None:
+    with pytest.raises(Failure, match=f"'jms-selector' is invalid: .*{reason}"):
+        take_selector({"jms-selector": wanted}, lambda: 0)
+
+
+@pytest.mark.parametrize(
+    "selector",
+    [
+        "",
+        "JMSDeliveryMode = 'PERSISTENT' AND JMSExpiration = 0 AND JMSXUserID = 'ada'",
+        "id * 1 = 9007199254740993 AND id / 1 <> 9007199254740992 AND id % 2 = 1",
+        "-7 / 2 = -3 AND -7 % 2 = -1 AND 7 / 2.0 = 3.5 AND 7f / 2 = 3.5",
+        "id > 57L AND 0x1F = 31 AND 017 = 15",
+    ],
+)
+def test_selectors_have_the_fields_and_numbers_of_jms(selector: str) -> None:
+    fields = {("h", "durable"): True, ("p", "user_id"): b"ada", ("a", "id"): 2**53 + 1}
+
+    assert compile_sql(selector, lambda: 0, is_jms=True)(fields)
+
+
+@given(st.text("ab_%", max_size=8), st.text("ab", max_size=8))
+def test_like_matches_as_a_regular_expression_would(pattern: str, text: str) -> None:
+    expected = re.fullmatch(pattern.replace("%", ".*").replace("_", "."), text) is not None
+
+    assert expected is compile_sql(f"a LIKE '{pattern}'", lambda: 0)({("a", "a"): text})

@@ -591,7 +591,10 @@ async def test_a_dynamic_node_takes_replies_as_long_as_its_link(
     await client.say(Detach(0, closed=True))
     await client.expect(Detach)
     await trio.sleep(1)
-    assert isinstance(await other.published(b"late", 2), Released)
+    if capability == "temporary-queue":
+        assert "amqp:resource-deleted" == (await other.expect(Detach)).error.condition
+    else:
+        assert isinstance(await other.published(b"late", 2), Released)
 
 
 # What clients should not do

@@ -27,6 +27,7 @@ from leveret.broker.clients.session import Session
 from leveret.broker.connections.connection import ConnectionActor
 from leveret.broker.connections.conversation import Conversation
 from leveret.broker.connections.messages import Received
+from leveret.broker.connections.serving import CONNECTION_MAILBOX_MAX
 from leveret.broker.directory import Directory
 from leveret.broker.policies.in_force import Policies
 from leveret.broker.queues.messages import Settle
@@ -237,9 +238,10 @@ class Client:
         self.send(self.own.send_content(channel, method, HEADER, b"x") * count)
 
     def send(self, octets: bytes) -> None:
-        events = self.server.receive_data(octets)
-        self.flow.published(len(octets))
-        self.ref.tell(Received(events, len(octets), is_counted=True))
+        received = Received(self.server.receive_data(octets))
+        received.queued_bytes = len(octets)
+        self.flow.enqueue(len(octets))
+        self.ref.tell(received)
 
     async def hears(self) -> list[Event]:
         """Return what came since the last time, when nothing moves any more."""
@@ -369,7 +371,7 @@ class Lab:
         def hang_up() -> None:
             holder[0].was_hung_up = True
 
-        ref = self.supervisor.spawn(make, session.name)
+        ref = self.supervisor.spawn(make, session.name, limit=CONNECTION_MAILBOX_MAX)
         client = Client(ref, flow, protocol)
         holder.append(client)
         _shake_hands(protocol, client.own)

@@ -261,10 +261,9 @@ async def test_input_that_people_write_is_taken(autojump_clock) -> None:
     assert (["monitoring", "management"], 200) == (ann["tags"], spaced.status)
 
 
-async def test_a_body_that_is_too_long_is_refused(autojump_clock, monkeypatch) -> None:
-    monkeypatch.setattr("leveret.node.doors.calls.read_body.__defaults__", (100,))
+async def test_a_body_that_is_too_long_is_refused(autojump_clock) -> None:
     async with managed() as here:
-        answer = await here.api.call("PUT", "/api/queues/%2F/q", b" " * 101)
+        answer = await here.api.call("PUT", "/api/queues/%2F/q", b" " * (2**20 + 1))
 
     assert (413, "payload_too_large") == (answer.status, answer.json["error"])
 

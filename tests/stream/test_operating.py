@@ -16,7 +16,7 @@ from leveret.stream.frames import Code
 from leveret.transport import Address
 from tests.stream.talk import SETTINGS, join, send, with_stream
 from tests.support.http_api import Managed, managed
-from tests.support.stream_client import Closed, Delivered, Lost, StreamClient
+from tests.support.stream_client import Closed, Delivered, Gone, Lost, StreamClient
 
 
 async def names(client: StreamClient, kind: type[frames.Request], *fields: str) -> list[str]:
@@ -165,7 +165,8 @@ async def test_operators_see_and_close_the_clients_of_any_node(
         assert [] == await api.as_user("ada").get("/api/stream/publishers")
         assert 401 == (await api.as_user("ada").call("GET", "/api/stream/%2F/s/tracking")).status
         await api.call("DELETE", place, headers={"x-reason": "repairs"})
-        assert "repairs" in (await client.hear(Closed)).reason
+        with pytest.raises(Gone):  # without a Close frame, at which the JavaScript client crashes
+            await client.hear(Closed)
 
 
 async def test_a_paused_stream_delivers_nothing_and_a_purged_one_keeps_its_offsets(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 import trio
 from trio.testing import MockClock
@@ -10,7 +12,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
 from leveret.amqp10.messages import section, sections
 from leveret.amqp10.values import Symbol, decode
-from leveret.broker.queues.leader.unpacking import unpack_batch
+from leveret.broker.queues.leader.unpacking import Batch, Unreadable
 from leveret.client import connect
 from leveret.stream import frames
 from leveret.stream.frames import OffsetSpec, Start
@@ -145,6 +147,15 @@ def test_sections_become_properties_and_headers() -> None:
 )
 def test_any_bytes_make_a_message(message: bytes, body: bytes) -> None:
     assert body == Record(record_of("s", message, None)).body
+
+
+def unpack_batch(entry: memoryview) -> list[bytes]:
+    reader, messages = Batch(entry), []
+    with suppress(Unreadable):
+        while True:
+            if (message := reader.step(entry)) is not None:
+                messages.append(message)
+    return messages
 
 
 def test_a_batch_is_unpacked_only_as_far_as_it_is_sound() -> None:

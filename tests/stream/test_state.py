@@ -5,13 +5,15 @@ from __future__ import annotations
 import zlib
 
 import msgpack
+import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.broker.queues.leader.unpacking import Unpacking
+from leveret.broker.queues.leader.unpacking import Cursor, Unpacking
 from leveret.broker.queues.replicated import machine, stream_commands, stream_state
 from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.broker.queues.replicated.incoming import Origin
+from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import read_record
 from leveret.stream import codec
 from tests.support.stream_client import batch, entry
@@ -49,6 +51,11 @@ class Log:
         return memoryview(self.entries[index])
 
 
+async def read_all(reader: Unpacking, state: QueueState) -> list[tuple[int, memoryview]]:
+    steps = reader.messages_from(state, 1, Cursor())
+    return [(number, read_record(reader, at)) for number, at in steps if at is not None]
+
+
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(STEPS)
 def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
@@ -75,7 +82,7 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
         if state is None:
             continue
         reader = Unpacking(log, lambda message, _: message)
-        found = [(n, read_record(reader, at)) for n, at in reader.messages_from(state, 1)]
+        found = trio.run(read_all, reader, state)
         assert list(enumerate((body for part in parts for body in part), first)) == found
         assert (first, len(found), first + len(found)) == (state.first, state.live, state.next)
         assert sum(part.size for _, part in state.parts_from(1)) == state.size_bytes

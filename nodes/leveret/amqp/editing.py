@@ -25,6 +25,9 @@ HEADER_BYTES_MAX: Final = 131_072 - 8
 """A content header goes in one frame, and this is what is in one of the size that brokers and
 clients agree on.  What the broker has to tell must fit behind what the client sent."""
 
+CONVERSION_ERROR: Final = "x-conversion-error"
+"""The header that says why a message has lost properties on its way to another protocol."""
+
 _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
 _FLAG: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}

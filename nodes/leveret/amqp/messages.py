@@ -20,6 +20,8 @@ from leveret.amqp.properties import is_well_formed
 # Publishes, headers and routes that are remembered: the commonest come each time.
 _REMEMBERED: Final = 4_096
 _SHORT_HEADER_MAX: Final = 96
+_METHOD_MAX: Final = 800
+"""No basic.publish or basic.deliver is larger, so larger methods stay out of the caches."""
 
 _HEAD: Final = Struct(">BHI")
 _TAG: Final = Struct(">QB")
@@ -82,7 +84,7 @@ def take_messages(
             append(Publish(channel, route, mandatory, immediate, header, body))
         else:
             tag_end = 5 + payload[4] if payload[:4] == _DELIVER else size
-            route = _known_route(payload[tag_end + 9 :])
+            route = _known_route(payload[tag_end + 9 :]) if size <= _METHOD_MAX else b""
             found = _content_at(data, stop, channel, payload_max, body_max) if route else None
             if found is None:
                 break
@@ -132,9 +134,13 @@ def _content_at(
     return None
 
 
-@lru_cache(_REMEMBERED)
 def parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
     """Route, mandatory and immediate of a publish's method frame; None if it is something else."""
+    return _parse_publish(payload) if len(payload) <= _METHOD_MAX else None
+
+
+@lru_cache(_REMEMBERED)
+def _parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
     # Class, method and ticket have 6 octets; at the end there is one octet of bits.
     if payload[:4] != _PUBLISH or not _is_route(payload[6:-1]):
         return None

@@ -59,11 +59,11 @@ async def attach_incoming(channel: ChannelState, link: Incoming, attach: Attach)
     if old is not None and old.makes_queue and not old.route.key.startswith(PREFIX):
         await _make_missing(channel, old.route.key, target)
     if link.route.exchange or link.has_key:
-        await _find(channel, link.route)
+        link.uid = await _find(channel, link.route)
 
 
-async def _find(channel: ChannelState, route: Route) -> None:
-    """Wait until this node knows where messages go.
+async def _find(channel: ChannelState, route: Route) -> int:
+    """Wait until this node knows where messages go; return the uid of their queue, or 0.
 
     Raises:
         AmqpError: 404, there is no such queue or exchange; 403, the user may not publish there.
@@ -72,12 +72,14 @@ async def _find(channel: ChannelState, route: Route) -> None:
     if not route.exchange:
         rights.publish_actor("", route.key)
         if route.key.startswith(PREFIX):
-            return  # if nobody waits for replies there, each of them comes back
+            return 0  # if nobody waits for replies there, each of them comes back
         missing = naming.no_queue(channel, route.key)
-        await asking.find(channel, lambda: naming.queue_named(channel, route.key), missing)
-    elif rights.publish_actor(route.exchange, route.key) is None:
+        queue = await asking.find(channel, lambda: naming.queue_named(channel, route.key), missing)
+        return queue.uid
+    if rights.publish_actor(route.exchange, route.key) is None:
         await find_exchange(channel, route.exchange)
         rights.publish_actor(route.exchange, route.key)
+    return 0
 
 
 async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach) -> None:
@@ -97,6 +99,7 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
     link.queue = await _queue_of(channel, link, source, source.address)
     missing = naming.no_queue(channel, link.queue)
     queue = await asking.find(channel, lambda: naming.queue_named(channel, link.queue), missing)
+    naming.check(channel, "queue", link.queue, "read")  # before the filters are compiled
     link.is_stream = is_stream(queue)
     if source.distribution_mode is not None:  # only a stream keeps what was consumed
         source.distribution_mode = "copy" if link.is_stream else "move"
@@ -111,7 +114,7 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
     link.acks_itself = link.is_stream or (link.is_settled and link.size_max > 0)
     # The client finds in the answer which of its filters are in force.
     given, now_ms = source.filter or {}, channel.services.directory.now_ms
-    taken, selector = take_selector(given, now_ms)
+    taken, selector = take_selector(given, now_ms, is_stream=link.is_stream)
     if link.is_stream:
         taken |= take_stream_filters(given, arguments)
         if selector is not None:

@@ -23,6 +23,8 @@ FRAME_MAX_AT_FIRST: Final = 8_192
 HEADING_BYTES: Final = 8
 UNFINISHED_MAX: Final = 256
 """Messages of which a part is here; each is of another link."""
+PART_BYTES_MIN: Final = 4_096
+"""Smaller parts of a message are joined at once: each part takes memory, even an empty one."""
 
 _HEAD: Final = Struct(">IBBH")
 _SASL: Final = 1
@@ -176,9 +178,13 @@ class Decoder:
                     "the same time",
                 )
             message = self._unfinished[place] = _Unfinished(said)
+            self._kept_bytes += said.size_bytes
         message.size_bytes += len(payload)
         if message.size_bytes <= self.message_size_max:
-            message.parts.append(payload)
+            if message.parts and len(message.parts[-1]) < PART_BYTES_MIN:
+                message.parts[-1] += payload
+            else:
+                message.parts.append(payload)
             self._kept_bytes += len(payload)
         elif message.parts:
             self._kept_bytes -= sum(map(len, message.parts))
@@ -197,7 +203,7 @@ class Decoder:
     def _drop(self, place: tuple[int, int]) -> None:
         message = self._unfinished.pop(place, None)
         if message is not None:
-            self._kept_bytes -= sum(map(len, message.parts))
+            self._kept_bytes -= message.first.size_bytes + sum(map(len, message.parts))
 
 
 def frame_of(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
@@ -19,7 +19,7 @@ from leveret.amqp.states import ConnectionState
 from leveret.broker.connections.connection import CLOSE_WITHIN_S
 from leveret.broker.connections.descriptions import Describe
 from leveret.broker.connections.messages import Beat, HungUp
-from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
+from leveret.broker.connections.one_channel import CHANNEL, CONVERTED_BYTES, OneChannelConnection
 from leveret.broker.publishing.run import MESSAGE_BYTES
 from leveret.broker.queues.messages import ConsumerFailed, ConsumerTimedOut
 from leveret.broker.replies import Replies
@@ -66,6 +66,7 @@ from .session import (
     Link,
     Outgoing,
     Requests,
+    Responses,
     Session,
     TransferEncoder,
 )
@@ -81,6 +82,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import Deliver
 
     from .login import Codec
+    from .senders import Senders
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +91,9 @@ SILENT_LOOKS: Final = 2
 READY_AFTER_S: Final = 0.02
 """How long the first messages of a link wait. If they came with the answer to `attach`, Proton
 would call a program's handler before the program has its receiver."""
+LINKS_SHARES: Final = 4
+"""The links of a connection may take so many times `limits.in_flight_bytes`: enough for the
+16,384 ordinary links that its sessions allow."""
 OUTCOMES: Final = ("accepted", "rejected", "released", "modified")
 
 
@@ -100,11 +105,17 @@ class _Ready:
 
 
 class _Failed:
-    """From a link that was writing messages: it has to be detached."""
+    """From a link: it has to be detached."""
 
-    def __init__(self, link: Outgoing, failure: Failure) -> None:
+    def __init__(self, link: Link, failure: Failure) -> None:
         self.link = link
         self.failure = failure
+
+
+class _GoOn(NamedTuple):
+    """From the actor itself: messages of a session are still waiting to be written."""
+
+    session: Session
 
 
 class Amqp10Connection(OneChannelConnection[None]):
@@ -112,10 +123,16 @@ class Amqp10Connection(OneChannelConnection[None]):
 
     finishes_work = True
 
-    def __init__(self, conversation: Conversation[Codec], *, respond: Respond) -> None:
+    def __init__(
+        self, conversation: Conversation[Codec], *, respond: Respond, senders: Senders
+    ) -> None:
         super().__init__(conversation)
         self._codec = conversation.protocol
+        self._senders = senders
         self._sessions: dict[int, Session] = {}
+        self._link_bytes = 0
+        """The memory that all links take."""
+        self._will_go_on: set[Session] = set()
         self._links: dict[str, Outgoing] = {}
         """By consumer tag."""
         self._publishing = Publishing(self, self._codec.decoder.message_size_max)
@@ -137,9 +154,16 @@ class Amqp10Connection(OneChannelConnection[None]):
                     self._touched[CHANNEL] = self.channel
                     self.channel.consuming.ready(message.link.tag)
             case _Failed():
-                if self._is_open and self._links.get(message.link.tag) is message.link:
+                failed = message.link
+                if self._is_open and failed.session.links.get(failed.handle) is failed:
                     self._touched[CHANNEL] = self.channel
-                    self.detach(message.link, message.failure)
+                    self.detach(failed, message.failure)
+            case _GoOn():
+                self._will_go_on.discard(message.session)
+                if self._is_open:
+                    self._touched[CHANNEL] = self.channel
+                    with self._delivery_pacer.timing(CONVERTED_BYTES):
+                        self._consuming.go_on(message.session)
             case ConsumerTimedOut():
                 link = self._links.get(message.consumer.tag or "")
                 if link is not None and self.channel.consuming.has(message.uid, message.consumer):
@@ -193,8 +217,21 @@ class Amqp10Connection(OneChannelConnection[None]):
         return True
 
     def _kept_bytes(self, event: object) -> int:
-        payload = event.payload if isinstance(event, Message) else None
-        return MESSAGE_BYTES + len(payload or b"")
+        if isinstance(event, Message):
+            return MESSAGE_BYTES + event.first.size_bytes + len(event.payload or b"")
+        return MESSAGE_BYTES + (event.what.size_bytes if isinstance(event, Said) else 0)
+
+    def _unsent_bytes(self) -> int:
+        kept = sum(size for link in self._links.values() for _, _, size in link.unreported)
+        links = (link for session in self._sessions.values() for link in session.links.values())
+        waiting = sum(link.waiting_bytes for link in links if isinstance(link, Outgoing))
+        return super()._unsent_bytes() + kept + waiting
+
+    def go_on_later(self, session: Session) -> None:
+        """See `Host`."""
+        if session not in self._will_go_on:
+            self._will_go_on.add(session)
+            self._delivery_pacer.defer(CONVERTED_BYTES, partial(tell, self.ref, _GoOn(session)))
 
     def _take(self, event: object) -> None:
         match event:
@@ -275,6 +312,7 @@ class Amqp10Connection(OneChannelConnection[None]):
                 link = session.links.pop(what.handle, None)
                 if link is None:
                     raise unattached(what.handle)
+                self._link_bytes -= link.size_bytes
                 if not link.is_detached:
                     self._release_link(link)
                     self.say(session, Detach(what.handle, what.closed))
@@ -336,6 +374,17 @@ class Amqp10Connection(OneChannelConnection[None]):
         if attach.handle in session.links:
             detail = f"handle {attach.handle} is in use"
             raise Failure(HANDLE_IN_USE, detail, scope="session")
+        if self._link_bytes + attach.size_bytes > LINKS_SHARES * self.flow.in_flight_bytes_max:
+            detail = (
+                "the links of this connection take too much memory. Use shorter names and "
+                "filters, or raise limits.in_flight_bytes"
+            )
+            raise Failure(RESOURCE_LIMIT, detail, scope="session")
+        self._add_link(session, attach)
+        session.links[attach.handle].size_bytes = attach.size_bytes
+        self._link_bytes += attach.size_bytes
+
+    def _add_link(self, session: Session, attach: Attach) -> None:
         refused = partial(self._refuse_link, session, attach)
         if is_for_management(attach):
             try:
@@ -354,6 +403,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             self.do(self._attach_outgoing(link, attach), refused)
         else:
             incoming = session.links[attach.handle] = Incoming(session, attach.handle, attach.name)
+            incoming.fail = lambda failure: tell(self.ref, _Failed(incoming, failure))
             self.do(self._attach_incoming(incoming, attach), refused)
 
     async def _attach_incoming(self, link: Incoming, attach: Attach) -> Then:
@@ -379,6 +429,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             ),
         )
         self.out.append(session.flow(link))
+        self._senders.add(link)
 
     async def _attach_outgoing(self, link: Outgoing, attach: Attach) -> Then:
         await attach_outgoing(self.channel, link, attach)
@@ -446,13 +497,18 @@ class Amqp10Connection(OneChannelConnection[None]):
         if link.temporary and self._is_open:
             self.beside(delete_temporary(self.channel, link.temporary))
             link.temporary = ""
-        if isinstance(link, Outgoing) and link.tag and self._is_open:
+        if isinstance(link, Incoming):
+            self._senders.discard(link)
+        elif isinstance(link, Responses):
+            link.session.forget(link)
+        elif isinstance(link, Outgoing) and link.tag and self._is_open:
             self._consuming.release(link, outcome)
             if self._links.get(link.tag) is link:
                 del self._links[link.tag]
 
     def _release_session(self, session: Session) -> None:
         for link in session.links.values():
+            self._link_bytes -= link.size_bytes
             if not link.is_detached:
                 self._release_link(link, FAILED)
         session.links.clear()
@@ -474,6 +530,8 @@ class Amqp10Connection(OneChannelConnection[None]):
     def written(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Note deliveries that leave with this batch, unless they wait for credit."""
         link = self._links.get(message.consumer.tag or "")
+        if link is not None and (link.kept or link.waiting_bytes):
+            self._watch_unsent()
         if link is not None and link.kept:
             link.unreported.append((message, count, size_bytes))
         else:
@@ -533,6 +591,10 @@ class Amqp10Connection(OneChannelConnection[None]):
         for link in self._links.values():
             if link.replies is not None:
                 self.services.directory.replies.forget(link.replies)
+        for session in self._sessions.values():
+            for one in session.links.values():
+                if isinstance(one, Incoming):
+                    self._senders.discard(one)
         super()._release()
         self._sessions.clear()
         self._links.clear()

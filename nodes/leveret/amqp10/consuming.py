@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from leveret.actors import tell
+from leveret.actors import is_slice_over, tell
 from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations.asking import ask
 from leveret.broker.channels.telling import tell_queue
@@ -55,15 +55,20 @@ class Consuming:
 
     def take_credit(self, link: Outgoing, flow: Flow) -> None:
         """Take what the client says of a link."""
+        if link.is_asking:
+            link.next_flow = flow
+            if link.is_draining:
+                return  # the drain would use up this credit, too
         link.take_credit(flow.delivery_count, flow.link_credit or 0)
         link.is_drain_held = False
-        if flow.drain or flow.echo:
+        if (flow.drain or flow.echo) and not link.is_asking:
             self._start_asking(link, drains=bool(flow.drain))
 
     def _start_asking(self, link: Outgoing, *, drains: bool) -> None:
         sharing = self._host.channel.settling.sharing
         assert sharing is not None, "as of `open`"
         sharing.tell_changes()  # before the queue is asked what is left
+        link.is_asking, link.is_draining = True, drains
         self._host.beside(self._ask(link, drains=drains))
 
     def go_on(self, session: Session) -> None:
@@ -72,6 +77,9 @@ class Consuming:
             if not isinstance(link, Outgoing):
                 continue
             while link.kept and link.room:
+                if is_slice_over():
+                    self._host.go_on_later(session)
+                    return
                 tag, record, redelivered = link.kept.popleft()
                 session.deliver(self._host.out, link, tag, record, redelivered=redelivered)
                 if not link.kept:
@@ -124,13 +132,19 @@ class Consuming:
     def asked(self, message: Asked) -> None:
         """Tell the client what its link's queue has."""
         link = message.link
+        flow, link.next_flow, link.is_asking = link.next_flow, None, False
         if link.is_detached or link.session.is_ended:
             return
+        self._answer(link, message)
+        if flow is not None:
+            self.take_credit(link, flow)
+        self.go_on(link.session)
+
+    def _answer(self, link: Outgoing, message: Asked) -> None:
         if message.drains:
-            has_more = message.is_held and link.credit and (message.available or link.kept)
-            if has_more or link.session.has_frames_of(link):
+            has_more = link.credit and (link.kept or (message.is_held and message.available))
+            if has_more or link.waiting_bytes:
                 link.is_drain_held = True
-                self.go_on(link.session)  # the window may have room by now
                 return
             link.delivery_count = (link.delivery_count + link.credit) & SERIAL
             link.credit = 0

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.broker.channels.state import ChannelState
 
-from .errors import INVALID_FIELD, PRECONDITION_FAILED, TOO_LARGE, Failure
+from .errors import INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT, TOO_LARGE, Failure
 from .messages import PROPERTIES, VALUE, section, sections
 from .performatives import Accepted, Attach, Disposition, Source, Target
 from .session import Requests, Responses
-from .values import SERIAL, Symbol, broken, decode
+from .values import SERIAL, Reader, Symbol, broken
 
 if TYPE_CHECKING:
     from leveret.broker.connections.one_channel import Then
@@ -63,6 +63,8 @@ class Management:
     def __init__(self, host: Host, respond: Respond) -> None:
         self._host = host
         self._carry_out = respond
+        self._unread: set[Responses] = set()
+        """The links whose responses may be waiting for the client's window."""
 
     def attach(self, session: Session, attach: Attach) -> None:
         """Attach one of a pair of links.
@@ -117,6 +119,13 @@ class Management:
         if not answers or not answers[0].credit:
             detail = "there is no link with credit for the response to a request"
             raise Failure(PRECONDITION_FAILED, detail, scope="session")
+        self._unread = {one for one in self._unread if one.waiting_bytes}
+        if sum(one.waiting_bytes for one in self._unread) > self._host.flow.in_flight_bytes_max:
+            detail = (
+                "the responses that the client has not read exceed limits.in_flight_bytes. Open "
+                "the session's incoming window before you send more requests"
+            )
+            raise Failure(RESOURCE_LIMIT, detail, scope="session")
         number, request = _request_of(message.payload or b"")
         if not first.settled:
             delivery_id = first.delivery_id or 0
@@ -144,6 +153,7 @@ class Management:
             + section(VALUE, response.body)
         )
         session.transfer(self._host.out, answers, answers.delivery_count, payload)
+        self._unread.add(answers)
         if link.credit <= CREDIT // 2:
             link.credit = CREDIT
             self._host.out.append(session.flow(link))
@@ -156,8 +166,9 @@ def _request_of(payload: bytes) -> tuple[object, Request]:
         Failure: it is none.
     """
     found: dict[int, Any] = {}
+    reader = Reader(payload)
     for code, _, start, _ in sections(payload):
-        found[code] = decode(payload, start)[0]
+        found[code] = reader.decode(start)[0]
     properties = found.get(PROPERTIES)
     match properties:
         case [number, _, str(path), str(method), *_] if VALUE in found:

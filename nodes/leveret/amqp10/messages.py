@@ -22,9 +22,9 @@ from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from leveret.amqp import fields
+from leveret.amqp import definitions, fields
 from leveret.amqp.delivery import places_of
-from leveret.amqp.editing import HEADER_BYTES_MAX
+from leveret.amqp.editing import CONVERSION_ERROR, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
@@ -32,10 +32,12 @@ from leveret.broker.queues.leader.annotations import COUNT_OFFSET
 
 from .addresses import exchange_address, queue_of_address
 from .errors import INVALID_FIELD, TOO_LARGE, Failure
-from .tables import OMITTED, from_table, put, to_table
+from .tables import OMITTED, TEXT_MAX, from_table, has_too_many_values, put, to_table
 from .values import (
     SERIAL,
+    VALUES_MAX,
     Array,
+    Reader,
     Symbol,
     Timestamp,
     UByte,
@@ -54,6 +56,10 @@ _EXACT: Final = SECTIONS + ":"
 _SIZES: Final = SECTIONS + "-sizes"
 """The sizes of the data sections as an encoded array, if there are several."""
 _KEPT_FOOTER: Final = SECTIONS + "-footer"
+_COMPACT: Final = SECTIONS + "-compact"
+"""There was no room to keep values twice: `SECTIONS` lacks what the headers hold exactly."""
+DEATHS_MAX: Final = 256
+"""Entries of `x-death` that are converted."""
 ENCODED: Final = "amqp-1.0"
 """`type` of a message whose body is not data."""
 
@@ -68,10 +74,13 @@ _APPLICATION: Final = 0x74
 _DATA: Final = 0x75
 VALUE: Final = 0x77
 _FOOTER: Final = 0x78
+_BINARIES: Final = {0xA0: 2, 0xB0: 5}
+"""Where the bytes of a binary begin, by its type code."""
 
 _SIZE_END: Final = 12
 """Where a content header goes on behind the size of the body."""
 _SHORT_MAX: Final = 255
+_DESCRIPTOR_BYTES: Final = 64
 _DURABLE: Final = 2
 _DEAD: Final = 0x80
 """In the second octet of a stored message: it is a dead letter."""
@@ -128,10 +137,9 @@ def converted(payload: bytes) -> Converted:
                 raise broken("the sections of a message are in the wrong order")
             head_end = end
         elif code == _DATA and not is_encoded:
-            data = decode(payload[start:end])[0]
-            if not isinstance(data, bytes):
+            if payload[start] not in _BINARIES:
                 raise broken("the data section of a message is not binary")
-            body.append(data)
+            body.append(payload[start + _BINARIES[payload[start]] : end])
         elif code != _FOOTER or is_encoded:
             is_encoded = True
             body.append(payload[at:end])
@@ -165,8 +173,11 @@ def sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
         if payload[at + 1] == 0x53:
             code, start = payload[at + 2], at + 3
         else:
-            descriptor, start = decode(payload, at + 1)
-            code = descriptor if isinstance(descriptor, int) else _NAMES.get(str(descriptor), 0)
+            start = end_of(payload, at + 1)
+            descriptor = decode(payload[at + 1 : min(start, at + _DESCRIPTOR_BYTES)])[0]
+            if not isinstance(descriptor, int | str):
+                raise broken("a message contains data that is not a valid section")
+            code = descriptor if isinstance(descriptor, int) else _NAMES.get(descriptor, 0)
         if code not in _KNOWN:
             raise broken(f"a message has an unknown section {code:#04x}")
         end = end_of(payload, start)
@@ -198,9 +209,9 @@ def _tail(
 ) -> tuple[bytes, tuple[Any, ...]]:
     """Return what follows the size of the body, and the fields of `Converted` from `to` on."""
     found: dict[int, Any] = {}
-    kept = b""
+    kept, reader = b"", Reader(head)
     for code, at, start, end in sections(head):
-        found[code] = value = decode(head, start)[0]
+        found[code] = value = reader.decode(start)[0]
         wanted = list if code in {_HEADER, PROPERTIES} else dict
         if not isinstance(value, wanted):
             raise broken("a section of a message has the wrong type")
@@ -226,6 +237,9 @@ def _tail(
     headers |= {name: one for name, one in ((_SIZES, sizes), (_KEPT_FOOTER, footer)) if one}
     try:
         tail = Properties(headers=headers or None, **values).encode(0)[_SIZE_END:]
+        if len(tail) > HEADER_BYTES_MAX:
+            _compact(headers, found)
+            tail = Properties(headers=headers, **values).encode(0)[_SIZE_END:]
     except (TypeError, ValueError) as error:
         raise Failure(INVALID_FIELD, str(error)) from None
     if len(tail) > HEADER_BYTES_MAX:
@@ -241,6 +255,31 @@ def _tail(
         subject if isinstance(subject, str) else None,
         (exchange, key) if isinstance(exchange, str) and isinstance(key, str) else None,
     )
+
+
+def _compact(headers: dict[str, fields.Value], found: Mapping[int, Any]) -> None:
+    """Change `headers` so that they hold each large value only once."""
+    application = dict(found.get(_APPLICATION, {}))
+    for name, value in list(application.items()):
+        if name in headers and not name.startswith("x-") and not isinstance(value, list | dict):
+            if type(value) is bytes:
+                headers[name] = value
+            if encode(_from_header(headers[name], is_compact=True)) == encode(value):
+                del application[name]
+    for name, value in found.get(_ANNOTATIONS, {}).items():
+        is_long = type(value) in {str, bytes} and len(value) > TEXT_MAX
+        if is_long and name not in application and headers.pop(_EXACT + name, None):
+            headers[name] = value
+    for name in _IDENTIFIERS:
+        headers.pop(name, None)
+    kept = section(PROPERTIES, found[PROPERTIES]) if found.get(PROPERTIES) else b""
+    headers[SECTIONS] = kept + section(_APPLICATION, application)
+    headers[_COMPACT] = True
+
+
+def _from_header(value: object, *, is_compact: bool) -> Any:  # noqa: ANN401 - whatever AMQP has
+    """As `from_table`; but in a compact message, a long string is a string."""
+    return value if is_compact and type(value) is str else from_table(value)
 
 
 def _canonical(found: Mapping[int, Any]) -> bytes:
@@ -301,7 +340,7 @@ def _read_annotations(
             raise Failure(
                 INVALID_FIELD,
                 "the name of a message annotation must be a symbol that starts with 'x-', not "
-                f"{name!r}",
+                f"{name!r:.300}",
             )
         if name == "x-basic-type" and isinstance(value, str) and len(value.encode()) <= _SHORT_MAX:
             values["type"] = str(value)
@@ -342,7 +381,11 @@ def octets_of(record: bytes, *, redelivered: bool) -> bytes:
     tail = record[header_at + _SIZE_END : body_at]
     make = _head if len(tail) <= REMEMBERED_BYTES_MAX else _head.__wrapped__
     is_known = redelivered or record[1] & _DEAD > 0
-    head, is_encoded, ends, footer = make(record[2 : header_at - 4], tail, is_known)
+    route = record[2 : header_at - 4]
+    try:
+        head, is_encoded, ends, footer = make(route, tail, is_known)
+    except _UNCONVERTIBLE as error:
+        head, is_encoded, ends, footer = _head(route, _without_headers(tail, error), is_known)
     body = record[body_at:]
     if is_encoded and _is_sound(body, _BODIES):
         return head + body
@@ -356,7 +399,23 @@ def fields_of(record: bytes | memoryview) -> Mapping[tuple[str, str], object]:
     """Return what filters look at: the fields of a stored message, by section and name."""
     header_at, body_at = places_of(record)
     tail = bytes(record[header_at + _SIZE_END : body_at])
-    return (_fields if len(tail) <= REMEMBERED_BYTES_MAX else _fields.__wrapped__)(tail)
+    try:
+        return (_fields if len(tail) <= REMEMBERED_BYTES_MAX else _fields.__wrapped__)(tail)
+    except _UNCONVERTIBLE as error:
+        return _fields(_without_headers(tail, error))
+
+
+_UNCONVERTIBLE: Final = (ValueError, TypeError, ArithmeticError, RecursionError)
+
+
+def _without_headers(tail: bytes, error: Exception) -> bytes:
+    """Return the fallback for properties that can't be converted: `error` replaces the headers."""
+    stored = Properties.decode(bytes(_SIZE_END) + tail)
+    values = {
+        name: getattr(stored, name) for name, _ in definitions.PROPERTIES if name != "headers"
+    }
+    headers: fields.Table = {CONVERSION_ERROR: f"the headers were left out: {error!s:.200}"}
+    return Properties(headers=headers, **values).encode(0)[_SIZE_END:]
 
 
 @lru_cache(maxsize=1024)
@@ -423,12 +482,14 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[
         elif name == "x-death":
             annotations[Symbol("x-opt-deaths")] = _deaths(value)
         elif name.startswith("x-") and name.isascii() and not _is_hidden(name, headers):
-            found = from_table(value)
+            found = _from_header(value, is_compact=_COMPACT in headers)
             if found is not OMITTED:
                 annotations[Symbol(name)] = found
+    values_left = VALUES_MAX
     for name, value in headers.items():
-        if name.startswith(_EXACT + "x-") and name.isascii():
-            plain, exact = Symbol(name.removeprefix(_EXACT)), _decoded(value)
+        if name.startswith(_EXACT + "x-") and name.isascii() and values_left > 0:
+            plain, (exact, count) = Symbol(name.removeprefix(_EXACT)), _decoded(value)
+            values_left -= count
             # Somebody may have changed the header since.
             if exact is not OMITTED and to_table(exact) == headers.get(plain, OMITTED):
                 annotations[plain] = exact
@@ -439,8 +500,10 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[
     kept = headers.get(SECTIONS)
     if not isinstance(kept, bytes) or bare is None:
         kept = _bare(properties, headers)
+    elif _COMPACT in headers:
+        kept = _canonical({PROPERTIES: bare[0], _APPLICATION: bare[1]})
     octets = section(_HEADER, header) + section(_ANNOTATIONS, annotations) + kept
-    sizes, footer = _decoded(headers.get(_SIZES)), headers.get(_KEPT_FOOTER)
+    sizes, footer = _decoded(headers.get(_SIZES))[0], headers.get(_KEPT_FOOTER)
     is_cut = isinstance(sizes, Array) and sizes and all(isinstance(one, UInt) for one in sizes)
     return (
         octets,
@@ -450,12 +513,15 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[
     )
 
 
-def _decoded(kept: object) -> Any:  # noqa: ANN401 - whatever AMQP has
-    """Return the value in a header, or `OMITTED`: any client can write such a header."""
-    if isinstance(kept, bytes):
-        with suppress(Failure):
-            return decode(kept)[0]
-    return OMITTED
+def _decoded(kept: object) -> tuple[Any, int]:
+    """Return the value in a header and how many parts it has. Any client can write the header."""
+    if not isinstance(kept, bytes):
+        return OMITTED, 0
+    reader = Reader(kept)
+    try:
+        return reader.decode(0)[0], reader.count
+    except Failure:
+        return OMITTED, reader.count
 
 
 def _is_hidden(name: str, headers: Mapping[str, fields.Value]) -> bool:
@@ -468,11 +534,18 @@ def _is_hidden(name: str, headers: Mapping[str, fields.Value]) -> bool:
 
 
 def _stored(tail: bytes) -> tuple[Properties, Mapping[str, fields.Value]]:
-    """Return the properties and headers of a stored message, without what is malformed."""
+    """Return the properties and headers of a stored message, without what is malformed.
+
+    Raises:
+        ValueError: it would take too long to convert the headers.
+    """
     properties = Properties()
     with suppress(AmqpError):
         properties = Properties.decode(bytes(_SIZE_END) + tail)
-        return properties, properties.headers or {}
+        headers = properties.headers or {}
+        if len(tail) > VALUES_MAX and has_too_many_values(headers):
+            raise ValueError(f"they have more than {VALUES_MAX} values")
+        return properties, headers
     return properties, {}
 
 
@@ -491,13 +564,16 @@ def _kept(headers: Mapping[str, fields.Value]) -> _Bare | None:
     kept = headers.get(SECTIONS)
     if not isinstance(kept, bytes):
         return None
+    reader = Reader(kept)
     try:
-        found = {code: decode(kept, start)[0] for code, _, start, _ in sections(kept)}
+        found = {code: reader.decode(start)[0] for code, _, start, _ in sections(kept)}
     except Failure:
         return None
     given, application = found.pop(PROPERTIES, []), found.pop(_APPLICATION, {})
     if found or not kept or not isinstance(given, list) or not isinstance(application, dict):
         return None
+    if _COMPACT in headers:
+        application = _application_values(headers) | application
     return given, application
 
 
@@ -533,13 +609,18 @@ def _bare_values(properties: Properties, headers: Mapping[str, fields.Value]) ->
     ]
     while found and found[-1] is None:
         found.pop()
+    return found, _application_values(headers)
+
+
+def _application_values(headers: Mapping[str, fields.Value]) -> dict[str, object]:
     application: dict[str, object] = {}
     for name, value in headers.items():
-        if name not in {"CC", "BCC"} and not name.startswith("x-"):
-            one = from_table(value)
-            if one is not OMITTED and not isinstance(one, list | dict):
+        is_simple = not isinstance(value, list | dict)
+        if is_simple and name not in {"CC", "BCC"} and not name.startswith("x-"):
+            one = _from_header(value, is_compact=_COMPACT in headers)
+            if one is not OMITTED:
                 application[name] = one
-    return found, application
+    return application
 
 
 def section(code: int, value: object) -> bytes:
@@ -564,7 +645,7 @@ def _symbol(text: str | None) -> Symbol | None:
 def _deaths(value: object) -> Array:
     """Return `x-death` as RabbitMQ tells it to clients of AMQP 1.0."""
     deaths = Array()
-    for death in value if isinstance(value, list) else ():
+    for death in value[:DEATHS_MAX] if isinstance(value, list) else ():
         if not isinstance(death, dict):
             continue
         time, count, keys = death.get("time"), death.get("count"), death.get("routing-keys")
@@ -572,12 +653,12 @@ def _deaths(value: object) -> Array:
         expiration = death.get("original-expiration")
         if isinstance(expiration, str) and expiration.isdecimal():
             told[Symbol("ttl")] = UInt(min(int(expiration), 0xFFFFFFFF))
-        moment = from_table(time)
+        moment, reason = from_table(time), str(death.get("reason", ""))
         if not isinstance(moment, Timestamp):
             moment = Timestamp(0)
         told |= {
             Symbol("queue"): str(death.get("queue", "")),
-            Symbol("reason"): Symbol(death.get("reason", "")),
+            Symbol("reason"): _symbol(reason) or reason or Symbol(),
             Symbol("count"): ULong(count if isinstance(count, int) and count > 0 else 1),
             Symbol("first-time"): moment,
             Symbol("last-time"): moment,

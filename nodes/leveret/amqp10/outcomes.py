@@ -61,7 +61,9 @@ def outcome_of(state: object) -> Outcome:
             if state.undeliverable_here:
                 return Outcome("reject", failures, headers)
             return Outcome("requeue", failures - 1, headers)
-    raise Failure(INVALID_FIELD, f"Unrecognised state in DISPOSITION: {state!r}", scope="session")
+    raise Failure(
+        INVALID_FIELD, f"Unrecognised state in DISPOSITION: {state!r:.300}", scope="session"
+    )
 
 
 def _table(annotations: Mapping[object, object]) -> bytes:

@@ -9,10 +9,12 @@ from dataclasses import dataclass
 from typing import ClassVar, Final, TypeAlias, TypeVar
 
 from .errors import INVALID_FIELD, Failure
-from .values import Described, Symbol, UByte, UInt, ULong, UShort, broken, decode, encode
+from .values import Described, Reader, Symbol, UByte, UInt, ULong, UShort, broken, encode
 
 Kind: TypeAlias = type | None
 """What a field is; None: anything, or one of several."""
+VALUE_BYTES: Final = 64
+"""The memory that a decoded value takes in addition to its encoded size."""
 
 
 class Composite:
@@ -23,6 +25,8 @@ class Composite:
     NEEDED: ClassVar[tuple[int, ...]] = ()
     """Places of the fields that may not be missing."""
     _names: ClassVar[tuple[str, ...]]
+    size_bytes = 0
+    """The memory that it takes, if a client has sent it."""
 
     def described(self) -> Described:
         """Return it as a value, to be a part of another one."""
@@ -63,12 +67,14 @@ def read(data: bytes, at: int = 0) -> tuple[Composite, int]:
     Raises:
         Failure: it is malformed, or nothing that a client may say.
     """
-    value, end = decode(data, at)
+    reader = Reader(data)
+    value, end = reader.decode(at)
     said = known(value)
     if not isinstance(said, Composite):
         raise broken(
             "the body of a frame does not begin with a performative, such as open or transfer"
         )
+    said.size_bytes = end - at + VALUE_BYTES * reader.count
     return said, end
 
 

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.broker.channels.channel import Channel
+    from leveret.broker.clients.flow import Flow
     from leveret.broker.clients.rights import Rights
     from leveret.broker.clients.services import Services
     from leveret.broker.connections.one_channel import Then
@@ -28,6 +29,7 @@ class Host(Protocol):
     user: str
     vhost: str
     rights: Rights
+    flow: Flow
     services: Services
 
     @property
@@ -48,6 +50,9 @@ class Host(Protocol):
 
     def written(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Note deliveries that leave with this batch."""
+
+    def go_on_later(self, session: Session) -> None:
+        """Write more of what waits in a session, after other clients have had their turn."""
 
     def beside(self, task: Awaitable[None]) -> None:
         """Run a task beside the actor."""

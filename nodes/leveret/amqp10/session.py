@@ -72,10 +72,6 @@ class Session:
         """Whether the client's window has no room."""
         return bool(self._waiting) or not self._remote_window
 
-    def has_frames_of(self, link: Outgoing) -> bool:
-        """Say whether frames of a link are waiting for the client's window."""
-        return any(one is link for one, _ in self._waiting)
-
     def begin(self) -> bytes:
         """Return the answer to `begin`."""
         window = 0 if self.is_blocked else WINDOW_MAX
@@ -157,7 +153,9 @@ class Session:
         self._remote_window = max(flow.incoming_window - ahead, 0)
         while self._waiting and self._remote_window:
             self._sent()
-            yield self._waiting.popleft()[1]
+            link, frame = self._waiting.popleft()
+            link.waiting_bytes -= len(frame)
+            yield frame
 
     def _sent(self) -> None:
         self._next_outgoing = (self._next_outgoing + 1) & SERIAL
@@ -214,6 +212,7 @@ class Session:
             )
             if self.is_held:
                 self._waiting.append((link, head + part))
+                link.waiting_bytes += len(head) + len(part)
             else:
                 self._sent()
                 out += (head, part)
@@ -237,7 +236,9 @@ class Session:
 
     def forget(self, link: Outgoing) -> list[int]:
         """Take out, and return, the delivery tags that the client of a link holds."""
-        self._waiting = deque(one for one in self._waiting if one[0] is not link)
+        if link.waiting_bytes:
+            self._waiting = deque(one for one in self._waiting if one[0] is not link)
+            link.waiting_bytes = 0
         found = [one for one, (_, known) in self.unsettled.items() if known is link]
         return [self.unsettled.pop(one)[0] for one in found]
 
@@ -256,6 +257,12 @@ class Link:
         self.credit = 0
         self.is_detached = False
         """By us; its client has not answered."""
+        self.uid = 0
+        """Of its queue; 0 if it has none."""
+        self.size_bytes = 0
+        """The memory that it takes, judging by its `attach` frame."""
+        self.fail: Callable[[Failure], object] = _nothing
+        """Has the link detached for an error."""
         self.temporary = ""
         """The queue that was made for this link and ends with it, if there is one."""
 
@@ -281,21 +288,24 @@ class Outgoing(Link):
         super().__init__(session, handle, name)
         self.tag = tag
         self.queue = ""
-        self.uid = 0
-        """Of its queue."""
+        self.waiting_bytes = 0
+        """Of its frames that wait for the client's window."""
         self.sequences: deque[int] = deque()
         """The numbers that the next messages have in their queue."""
         self.size_max = 0
         """The largest message that its client takes; 0: any."""
         self.refused: list[int] = []
         """The delivery tags of the first message that was too large, and of all later ones."""
-        self.fail: Callable[[Failure], object] = _nothing
-        """Has the link detached for an error."""
         self.acks_itself = False
         """Its messages are acknowledged when they are written."""
         self.is_settled = False
         """Its client settles nothing."""
         self.is_stream = False
+        self.is_asking = False
+        """Its queue is being asked what it has, to answer a drain or an echo."""
+        self.is_draining = False
+        self.next_flow: Flow | None = None
+        """The client's latest `flow` since the queue was asked; it is handled after the answer."""
         self.is_drain_held = False
         """Its client asked for a drain, which goes on when the session's window has room."""
         self.wants: Selector | None = None

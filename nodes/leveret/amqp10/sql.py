@@ -16,6 +16,7 @@ import math
 import operator
 import re
 from collections.abc import Callable, Mapping
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -26,6 +27,9 @@ DEPTH_MAX: Final = 20
 """Parentheses inside one another."""
 LIKE_TEXT_MAX: Final = 4_096
 """Characters of a text that is compared with a pattern: that takes long, while others wait."""
+LIKE_SEARCHED_MAX: Final = 256
+"""Other characters in the parts of a filter's patterns that have a `_` and stand between two `%`.
+Each of them may be compared with each character of a text."""
 
 Fields = Mapping[tuple[str, str], object]
 """The values of a message by section (`h`, `p` or `a`) and name."""
@@ -62,14 +66,25 @@ _SECTIONS: Final = {
     "a": "a",
     "application_properties": "a",
 }
-_OF_JMS: Final = {
-    "JMSCorrelationID": "p.correlation_id",
-    "JMSMessageID": "p.message_id",
-    "JMSPriority": "h.priority",
-    "JMSTimestamp": "p.creation_time",
-    "JMSType": "p.subject",
-    "JMSXGroupID": "p.group_id",
+_JMS_NUMBER: Final = re.compile(r"[lLfFdD]\b")
+_OF_JMS: Final[dict[str, tuple[tuple[str, str], Callable[[Any], object]]]] = {
+    "JMSCorrelationID": (("p", "correlation_id"), lambda value: value),
+    "JMSDeliveryMode": (("h", "durable"), lambda on: "PERSISTENT" if on else "NON_PERSISTENT"),
+    "JMSDestination": (("p", "to"), lambda value: value),
+    "JMSExpiration": (("p", "absolute_expiry_time"), lambda value: value or 0),
+    "JMSMessageID": (("p", "message_id"), lambda value: value),
+    "JMSPriority": (("h", "priority"), lambda value: value),
+    "JMSReplyTo": (("p", "reply_to"), lambda value: value),
+    "JMSTimestamp": (("p", "creation_time"), lambda value: value or 0),
+    "JMSType": (("p", "subject"), lambda value: value),
+    "JMSXGroupID": (("p", "group_id"), lambda value: value),
+    "JMSXGroupSeq": (("p", "group_sequence"), lambda value: value),
+    "JMSXUserID": (
+        ("p", "user_id"),
+        lambda value: value.decode(errors="replace") if isinstance(value, bytes) else value,
+    ),
 }
+"""The fields of JMS: where each is in a message, and how JMS shows its value."""
 
 
 def compile_sql(
@@ -84,14 +99,16 @@ def compile_sql(
     """
     if len(text) > SQL_MAX:
         raise SqlError(f"the SQL filter is longer than {SQL_MAX} characters")
-    tokens = _tokens(text)
-    parser = _Parser(list(map(_from_jms, tokens)) if is_jms else tokens, now_ms)
+    if is_jms and not text.strip():
+        return lambda _: True  # JMS takes an empty selector for none
+    tokens = _tokens(text, is_jms=is_jms)
+    parser = _Parser(list(map(_from_jms, tokens)) if is_jms else tokens, now_ms, is_jms=is_jms)
     condition = parser.condition()
     parser.end()
     return lambda fields: condition(fields) is True
 
 
-def _tokens(text: str) -> list[_Token]:
+def _tokens(text: str, *, is_jms: bool) -> list[_Token]:
     found: list[_Token] = []
     at, text = 0, text.rstrip()
     while at < len(text):
@@ -101,6 +118,10 @@ def _tokens(text: str) -> list[_Token]:
         kind, word = match.lastgroup, match[match.lastgroup]
         found.append(_Token("word" if kind == "name" and word in _WORDS else kind, word))
         at = match.end()
+        if is_jms and kind in {"number", "binary"} and _JMS_NUMBER.match(text, at):
+            at += 1  # Java's suffix for the type
+            if text[at - 1] not in "lL":
+                found[-1] = _Token(kind, repr(float(word)))
         if len(found) > TOKENS_MAX:
             raise SqlError(f"the SQL filter has more than {TOKENS_MAX} tokens")
     return found
@@ -109,21 +130,28 @@ def _tokens(text: str) -> list[_Token]:
 def _from_jms(token: _Token) -> _Token:
     """Translate a token of JMS, which has keywords in any case and its own names for fields."""
     kind, text = token
+    if kind == "binary":
+        return _Token("hex", text)
+    if kind == "number" and re.fullmatch("0[0-7]+", text):
+        return _Token(kind, str(int(text, 8)))
     if kind != "name":
         return token
     if text.upper() in _WORDS - {"UTC"}:
         return _Token("word", text.upper())
-    if text not in _OF_JMS and text.startswith(("JMS", "amqp.annotation.")):
+    if text in _OF_JMS:
+        return _Token("jms", text)
+    if text.startswith(("JMS", "amqp.annotation.")):
         raise SqlError(f"the field {text} is not supported")
-    return _Token(kind, _OF_JMS.get(text, text))
+    return token
 
 
 class _Parser:
     """Goes through the tokens once; each method takes what it is named after."""
 
-    def __init__(self, tokens: list[_Token], now_ms: Callable[[], int]) -> None:
+    def __init__(self, tokens: list[_Token], now_ms: Callable[[], int], *, is_jms: bool) -> None:
         self._tokens = [*tokens, _Token("end", "")]
-        self._at = self._depth = 0
+        self._at = self._depth = self._searched = 0
+        self._is_jms = is_jms
         self._now_ms = now_ms
 
     def _take(self, *texts: str) -> str | None:
@@ -185,7 +213,14 @@ class _Parser:
                 escape = self._text()
                 if len(escape) != 1:
                     raise SqlError("ESCAPE must be followed by a single character")
-            found = _like(left, pattern, escape)
+            pieces = _pieces(pattern, escape)
+            self._searched += sum(one.searched for one in pieces[1:-1])
+            if self._searched > LIKE_SEARCHED_MAX:
+                raise SqlError(
+                    "the LIKE patterns take too long to match: the parts that contain `_` and "
+                    f"stand between two `%` may have {LIKE_SEARCHED_MAX} other characters in all"
+                )
+            found = _like(left, pieces)
         elif self._take("IN"):
             self._need("(")
             wanted = [self._sum()]
@@ -226,7 +261,7 @@ class _Parser:
     def _product(self) -> Part:
         left = self._signed()
         while sign := self._take("*", "/", "%"):
-            left = _computed(sign, left, self._signed())
+            left = _computed("//" if sign == "/" and self._is_jms else sign, left, self._signed())
         return left
 
     def _signed(self) -> Part:
@@ -261,6 +296,11 @@ class _Parser:
         match kind:
             case "name":
                 return _field(text)
+            case "jms":
+                place, show = _OF_JMS[text]
+                return lambda fields: show(fields.get(place))
+            case "hex":
+                value = int(text, 16)
             case "number":
                 value = int(text) if text.isdecimal() else float(text)
             case "text":
@@ -354,12 +394,32 @@ def _kind(value: object) -> type | None:
     return float if isinstance(value, int | float) else None
 
 
+def _divide(one: float, other: float) -> float:
+    """Divide; whole numbers without a remainder give an exact result."""
+    is_whole = isinstance(one, int) and isinstance(other, int) and not one % other
+    return one // other if is_whole else one / other
+
+
+def _remainder(one: float, other: float) -> float:
+    """Return the remainder with the sign of `one`, as SQL and Java do."""
+    if isinstance(one, int) and isinstance(other, int):
+        return one % abs(other) if one >= 0 else -(-one % abs(other))
+    return math.fmod(one, other)
+
+
+def _divide_as_java(one: float, other: float) -> float:
+    if isinstance(one, int) and isinstance(other, int):
+        return (one - _remainder(one, other)) // other
+    return one / other
+
+
 _COMPUTE: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "+": operator.add,
     "-": operator.sub,
     "*": operator.mul,
-    "/": operator.truediv,
-    "%": math.fmod,
+    "/": _divide,
+    "//": _divide_as_java,
+    "%": _remainder,
 }
 
 
@@ -371,36 +431,63 @@ def _computed(sign: str, left: Part, right: Part) -> Part:
         if _kind(one) is not float or _kind(other) is not float:
             return None
         try:
-            return compute(float(one), float(other)) if sign == "*" else compute(one, other)
+            return compute(one, other)
         except (ArithmeticError, ValueError):
             return None
 
     return value
 
 
-def _like(left: Part, pattern: str, escape: str) -> Part:
-    """Return what compares a text with a pattern.
+class _Piece:
+    """A part of a LIKE pattern without `%`; None stands for `_`."""
 
-    It is cut at each `%`, and each piece is found behind the one before it: one expression for all
-    would try all combinations.
-    """
-    pieces, piece, at = [], "", 0
-    while at < len(pattern):
-        char = pattern[at]
+    def __init__(self, chars: list[str | None]) -> None:
+        self.size = len(chars)
+        self._plain = "".join(filter(None, chars))
+        self.searched = 0
+        """How many characters a search may compare at each position of a text."""
+        self._pattern: re.Pattern[str] | None = None
+        if len(self._plain) < self.size:
+            self.searched = len(self._plain)
+            runs = ((is_any, list(run)) for is_any, run in groupby(chars, operator.not_))
+            parts = (
+                f".{{{len(run)}}}" if is_any else re.escape("".join(filter(None, run)))
+                for is_any, run in runs
+            )
+            self._pattern = re.compile("".join(parts), re.DOTALL)
+
+    def is_at(self, text: str, at: int) -> bool:
+        if self._pattern is None:
+            return text.startswith(self._plain, at)
+        return self._pattern.match(text, at) is not None
+
+    def find(self, text: str, start: int, stop: int) -> int:
+        """As `str.find`."""
+        if self._pattern is None:
+            return text.find(self._plain, start, stop)
+        match = self._pattern.search(text, start, stop)
+        return -1 if match is None else match.start()
+
+
+def _pieces(pattern: str, escape: str) -> list[_Piece]:
+    """Cut a pattern at each `%`: one expression for all pieces would try all combinations."""
+    pieces: list[list[str | None]] = [[]]
+    chars = iter(pattern)
+    for char in chars:
         if char == escape:
-            at += 1
-            if at == len(pattern):
+            escaped = next(chars, None)
+            if escaped is None:
                 raise SqlError("a LIKE pattern must not end with its ESCAPE character")
-            piece += re.escape(pattern[at])
-        elif char == "%":
-            pieces.append(piece)
-            piece = ""
-        else:
-            piece += "." if char == "_" else re.escape(char)
-        at += 1
-    pieces.append(piece)
-    first, *inner = (re.compile(one, re.DOTALL) for one in pieces)
-    last = re.compile(f"(?:{pieces[-1]})\\Z", re.DOTALL)
+            pieces[-1].append(escaped)
+        elif char != "%":
+            pieces[-1].append(None if char == "_" else char)
+        elif pieces[-1] or len(pieces) == 1:
+            pieces.append([])
+    return list(map(_Piece, pieces))
+
+
+def _like(left: Part, pieces: list[_Piece]) -> Part:
+    first, inner, last = pieces[0], pieces[1:-1], pieces[-1]
 
     def value(fields: Fields) -> bool | None:
         text = left(fields)
@@ -408,13 +495,16 @@ def _like(left: Part, pattern: str, escape: str) -> Part:
             return None
         if not isinstance(text, str) or len(text) > LIKE_TEXT_MAX:
             return False
-        if not inner:
-            return first.fullmatch(text) is not None
-        match = first.match(text)
-        for one in (*inner[:-1], last):
-            if match is None:
+        if first is last:
+            return len(text) == first.size and first.is_at(text, 0)
+        at, stop = first.size, len(text) - last.size
+        if at > stop or not first.is_at(text, 0) or not last.is_at(text, stop):
+            return False
+        for piece in inner:
+            at = piece.find(text, at, stop)
+            if at < 0:
                 return False
-            match = one.search(text, match.end())
-        return match is not None
+            at += piece.size
+        return True
 
     return value

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
 from decimal import Decimal as NumberOfTable
 from typing import Any, Final
@@ -10,6 +11,7 @@ from uuid import UUID
 from leveret.amqp import fields
 
 from .values import (
+    VALUES_MAX,
     Byte,
     Char,
     Float,
@@ -24,7 +26,7 @@ from .values import (
 )
 
 _SHORT_MAX: Final = fields.SHORTSTR_MAX
-_TEXT_MAX: Final = 4_096
+TEXT_MAX: Final = 4_096
 """A longer value of a header is taken for octets, as in RabbitMQ."""
 
 OMITTED: Final = object()
@@ -106,7 +108,7 @@ def from_table(value: object) -> Any:  # noqa: ANN401 - whatever AMQP has
             return Int(value) if -(1 << 31) <= value < 1 << 31 else value
         case str():
             octets = value.encode("utf-8", "surrogateescape")
-            is_text = len(octets) <= _TEXT_MAX and "\0" not in value and _is_utf8(value)
+            is_text = len(octets) <= TEXT_MAX and "\0" not in value and _is_utf8(value)
             return value if is_text else octets
         case NumberOfTable():
             return OMITTED
@@ -118,6 +120,21 @@ def from_table(value: object) -> Any:  # noqa: ANN401 - whatever AMQP has
                 Symbol(name): one for name, one in pairs if one is not OMITTED and name.isascii()
             }
     return OMITTED
+
+
+def has_too_many_values(table: Mapping[str, object]) -> bool:
+    """Say whether a table would have more than `VALUES_MAX` values in AMQP 1.0."""
+    pending: list[object] = [table]
+    for value in pending:
+        if isinstance(value, dict):
+            pending += value.items()
+        elif isinstance(value, list):
+            pending += value
+        elif isinstance(value, tuple):
+            pending.append(value[1])
+        if len(pending) > VALUES_MAX:
+            return True
+    return False
 
 
 def _is_utf8(text: str) -> bool:

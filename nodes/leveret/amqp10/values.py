@@ -25,6 +25,12 @@ SERIAL: Final = 0xFFFFFFFF
 """Numbers that identify and count what is sent begin anew behind this one."""
 EMPTY_MAX: Final = 32
 """Elements of an array that take no octets: otherwise one frame could contain millions."""
+VALUES_MAX: Final = 16_384
+"""Values in one frame, or in the sections before a message's body. Each costs microseconds."""
+DESCRIPTOR_MAX: Final = 255
+"""Bytes of an array's descriptor, which is repeated for each element."""
+UNUSUAL_KEYS_MAX: Final = 32
+"""Keys of one map that aren't strings, binaries or integers: a client can make them collide."""
 
 
 class Byte(int):
@@ -77,6 +83,12 @@ class Symbol(str):
 
 class Array(list[Any]):
     """Elements of one type."""
+
+
+class Encoded(bytes):
+    """A value that is encoded already."""
+
+    __slots__ = ()
 
 
 class Decimal(NamedTuple):
@@ -162,19 +174,8 @@ def broken(detail: str) -> Failure:
 
 
 def decode(data: bytes, at: int = 0) -> tuple[Any, int]:
-    """Return the value that begins at `at`, and where it ends.
-
-    Raises:
-        Failure: it is malformed, ends too late, or is nested too deep.
-    """
-    try:
-        return _read(data, at, DEPTH_MAX)
-    except (IndexError, struct.error):
-        raise broken("the data ends in the middle of a value") from None
-    except (UnicodeError, OverflowError):
-        raise broken("a string or symbol is not correctly encoded") from None
-    except TypeError:
-        raise broken("a list or map cannot be used as a key in a map") from None
+    """Return the value that begins at `at`, and where it ends; raises as `Reader.decode`."""
+    return Reader(data).decode(at)
 
 
 def end_of(data: bytes, at: int) -> int:
@@ -184,8 +185,11 @@ def end_of(data: bytes, at: int) -> int:
         Failure: it is malformed.
     """
     try:
-        code = data[at]
+        code, depth = data[at], 0
         while code == 0:
+            depth += 1
+            if depth > DEPTH_MAX:
+                raise broken("values are nested too deeply")
             if data[at + 1] == 0:
                 raise broken("the descriptor of a value must not have a descriptor of its own")
             at = end_of(data, at + 1)
@@ -206,86 +210,130 @@ def end_of(data: bytes, at: int) -> int:
     return end
 
 
-def _read(data: bytes, at: int, depth: int) -> tuple[Any, int]:
-    code = data[at]
-    if code == 0:
+class Reader:
+    """Decodes values of one frame or message. Together, they may have one part for each byte."""
+
+    __slots__ = ("_data", "_limit", "count")
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._limit = min(len(data) + 2 * EMPTY_MAX, VALUES_MAX)
+        self.count = 0
+        """The values that were decoded inside other values."""
+
+    def decode(self, at: int) -> tuple[Any, int]:
+        """Return the value that begins at `at`, and where it ends.
+
+        Raises:
+            Failure: it is malformed, ends too late, or has too many or too deeply nested parts.
+        """
+        try:
+            return self._read(at, DEPTH_MAX)
+        except (IndexError, struct.error):
+            raise broken("the data ends in the middle of a value") from None
+        except (UnicodeError, OverflowError):
+            raise broken("a string or symbol is not correctly encoded") from None
+        except TypeError:
+            raise broken("a list or map cannot be used as a key in a map") from None
+
+    def _enter(self, count: int, depth: int) -> None:
         if not depth:
             raise broken("values are nested too deeply")
-        descriptor, at = _read(data, at + 1, depth - 1)
-        value, at = _read(data, at, depth - 1)
+        self.count += count
+        if self.count > self._limit:
+            raise broken(
+                f"a frame or message has too many values: at most {VALUES_MAX} are allowed, and "
+                "no more than it has bytes"
+            )
+
+    def _read(self, at: int, depth: int) -> tuple[Any, int]:
+        code = self._data[at]
+        if code:
+            return self._read_as(code, at + 1, depth)
+        self._enter(2, depth)
+        descriptor, at = self._read(at + 1, depth - 1)
+        value, at = self._read(at, depth - 1)
         return Described(descriptor, value), at
-    return _read_as(code, data, at + 1, depth)
 
+    def _read_as(self, code: int, at: int, depth: int) -> tuple[Any, int]:
+        """Return the value with the type `code` whose bytes begin at `at`, and where it ends."""
+        data = self._data
+        fixed = _FIXED.get(code)
+        if fixed is not None:
+            return fixed[1](fixed[0].unpack_from(data, at)[0]), at + fixed[0].size
+        if code in _EMPTY:
+            return _EMPTY[code], at
+        if code == 0x45:
+            return [], at
+        is_wide = bool(code & 0x10)
+        width = 4 if is_wide else 1
+        size = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
+        at += width
+        end = at + size
+        if end > len(data):
+            raise broken("the data ends in the middle of a value")
+        text = _TEXTS.get(code)
+        if text is not None:
+            return text(data[at:end]), end
+        if code not in _COMPOUNDS:
+            raise broken(f"a value has the unknown type code {code:#04x}")
+        count = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
+        self._enter(count, depth)
+        value, at = _COMPOUNDS[code](self, at + width, count, depth - 1)
+        if at != end:
+            raise broken("the size field of a list, map or array does not match its contents")
+        return value, end
 
-def _read_as(code: int, data: bytes, at: int, depth: int) -> tuple[Any, int]:
-    """Return the value with the type `code` whose octets begin at `at`, and where it ends."""
-    fixed = _FIXED.get(code)
-    if fixed is not None:
-        return fixed[1](fixed[0].unpack_from(data, at)[0]), at + fixed[0].size
-    if code in _EMPTY:
-        return _EMPTY[code], at
-    if code == 0x45:
-        return [], at
-    is_wide = bool(code & 0x10)
-    width = 4 if is_wide else 1
-    size = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
-    at += width
-    end = at + size
-    if end > len(data):
-        raise broken("the data ends in the middle of a value")
-    text = _TEXTS.get(code)
-    if text is not None:
-        return text(data[at:end]), end
-    if code not in _COMPOUNDS:
-        raise broken(f"a value has the unknown type code {code:#04x}")
-    if not depth:
-        raise broken("values are nested too deeply")
-    count = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
-    value, at = _COMPOUNDS[code](data, at + width, count, depth - 1)
-    if at != end:
-        raise broken("the size field of a list, map or array does not match its contents")
-    return value, end
+    def read_list(self, at: int, count: int, depth: int) -> tuple[Any, int]:
+        """Return the list of `count` values at `at`, and where it ends."""
+        items = []
+        for _ in range(count):
+            value, at = self._read(at, depth)
+            items.append(value)
+        return items, at
 
+    def read_map(self, at: int, count: int, depth: int) -> tuple[Any, int]:
+        """As `read_list`, for a map."""
+        items, at = self.read_list(at, count, depth)
+        if count % 2:
+            raise broken("a map has a key without a value")
+        keys = items[::2]
+        if len(keys) > UNUSUAL_KEYS_MAX and (
+            sum(not isinstance(key, str | bytes | int) for key in keys) > UNUSUAL_KEYS_MAX
+        ):
+            raise broken(
+                f"a map has more than {UNUSUAL_KEYS_MAX} keys that are not strings, symbols, "
+                "binaries or integers"
+            )
+        return dict(zip(keys, items[1::2], strict=True)), at
 
-def _read_list(data: bytes, at: int, count: int, depth: int) -> tuple[Any, int]:
-    items = []
-    for _ in range(count):
-        value, at = _read(data, at, depth)
-        items.append(value)
-    return items, at
-
-
-def _read_map(data: bytes, at: int, count: int, depth: int) -> tuple[Any, int]:
-    items, at = _read_list(data, at, count, depth)
-    if count % 2:
-        raise broken("a map has a key without a value")
-    return dict(zip(items[::2], items[1::2], strict=True)), at
-
-
-def _read_array(data: bytes, at: int, count: int, depth: int) -> tuple[Any, int]:
-    descriptor, is_described = None, data[at] == 0
-    if is_described:
-        if not depth:
-            raise broken("values are nested too deeply")
-        descriptor, at = _read(data, at + 1, depth - 1)
-    code = data[at]
-    at += 1
-    if code >> 4 == 4 and count > EMPTY_MAX:
-        raise broken(f"an array has more than {EMPTY_MAX} elements of zero length")
-    items = Array()
-    for _ in range(count):
-        value, at = _read_as(code, data, at, depth)
-        items.append(Described(descriptor, value) if is_described else value)
-    return items, at
+    def read_array(self, at: int, count: int, depth: int) -> tuple[Any, int]:
+        """As `read_list`, for an array."""
+        descriptor, is_described = None, self._data[at] == 0
+        if is_described:
+            self._enter(count, depth)
+            descriptor, end = self._read(at + 1, depth - 1)
+            if end - at > DESCRIPTOR_MAX or not isinstance(descriptor, int | str):
+                raise broken("the descriptor of an array must be a number or a short symbol")
+            at = end
+        code = self._data[at]
+        at += 1
+        if code >> 4 == 4 and count > EMPTY_MAX:
+            raise broken(f"an array has more than {EMPTY_MAX} elements of zero length")
+        items = Array()
+        for _ in range(count):
+            value, at = self._read_as(code, at, depth)
+            items.append(Described(descriptor, value) if is_described else value)
+        return items, at
 
 
 _COMPOUNDS: Final = {
-    0xC0: _read_list,
-    0xD0: _read_list,
-    0xC1: _read_map,
-    0xD1: _read_map,
-    0xE0: _read_array,
-    0xF0: _read_array,
+    0xC0: Reader.read_list,
+    0xD0: Reader.read_list,
+    0xC1: Reader.read_map,
+    0xD1: Reader.read_map,
+    0xE0: Reader.read_array,
+    0xF0: Reader.read_array,
 }
 
 
@@ -306,6 +354,9 @@ def encode(value: object) -> bytes:
     if kind is Described:
         assert isinstance(value, Described)
         return b"\0" + encode(value.descriptor) + encode(value.value)
+    if kind is Encoded:
+        assert isinstance(value, Encoded)
+        return value
     short = _SHORT.get(kind)
     if short is not None:
         assert isinstance(value, int)

@@ -21,6 +21,10 @@ STEPS_MAX: Final = 20_000
 """Steps of one search: some milliseconds. Expressions that suit their names take hundreds."""
 GIVEN_UP_MAX: Final = 65_536
 """Names remembered for which a search was given up; at the limit all are searched again."""
+GIVEN_UP_CHARACTERS_MAX: Final = 2 << 20
+"""Of these names together."""
+PATTERN_MAX: Final = 131_072
+"""Characters. PCRE2 can't compile expressions of half this size, apart from their comments."""
 
 _ESCAPE: Final = re.compile(
     r"\\(?:(?P<end>Z)|(?P<tab>v)|U(?P<eight>[0-9A-Fa-f]{8})|x\{(?P<hex>[0-9A-Fa-f]{1,6})\}|.)",
@@ -39,6 +43,8 @@ class Pattern:
         Raises:
             ValueError: it is none: what is wrong with it, and at which character.
         """
+        if len(text) > PATTERN_MAX:
+            raise ValueError("regular expression is too large", PATTERN_MAX)
         if found := _NO_TEXT.search(text):
             raise ValueError("the pattern is not valid UTF-8", found.start())
         classes = pcre2.UNICODE if _UNICODE_FLAG.match(text) else pcre2.ASCII
@@ -50,6 +56,7 @@ class Pattern:
         except pcre2.PatternError:
             raise ValueError(*_problem(text)) from None
         self._given_up: set[str] = set()
+        self._given_up_characters = 0
 
     def is_in(self, name: str) -> bool:
         """Say whether the expression is found anywhere in `name`.
@@ -63,8 +70,11 @@ class Pattern:
             return self._compiled.search(subject) is not None
         except pcre2.LibraryError:
             # All but too many steps is a recursion without an end.
-            if len(self._given_up) >= GIVEN_UP_MAX:
+            self._given_up_characters += len(name)
+            is_full = self._given_up_characters > GIVEN_UP_CHARACTERS_MAX
+            if is_full or len(self._given_up) >= GIVEN_UP_MAX:
                 self._given_up.clear()
+                self._given_up_characters = len(name)
             self._given_up.add(name)
             return False
 

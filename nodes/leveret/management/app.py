@@ -18,6 +18,7 @@ from starlette.responses import Response
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from leveret.actors import paced
 from leveret.node.doors.calls import Call, CallError, answer_json, not_found, takes_json, told
 from leveret.node.doors.http import Route, built_routes
 from leveret.node.doors.lists import Rows, answer_rows, chosen
@@ -37,6 +38,8 @@ PAGE: Final = Path(__file__).parent / "page"
 METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
 GZIP_LEVEL: Final = 1
 """The least work: the node's clients wait for it."""
+SENT_BYTES: Final = 256 << 10
+"""A longer answer is compressed and sent in parts, between which other clients are served."""
 READ_WITHIN_S: Final = 2.0
 """How long an answer waits for the rest of a body that it does not need."""
 ANYBODY: Final = Asker("", frozenset({"management"}))
@@ -203,6 +206,12 @@ def _guarded(app: ASGIApp) -> ASGIApp:
                     *message["headers"],
                     *(header for header in HEADERS if header[0] not in said),
                 ]
+            elif len(body := message.get("body", b"")) > SENT_BYTES:
+                async for start in paced(range(0, len(body), SENT_BYTES)):
+                    has_more = message.get("more_body", False) or start + SENT_BYTES < len(body)
+                    part = body[start : start + SENT_BYTES]
+                    await send({**message, "body": part, "more_body": has_more})
+                return
             await send(message)
 
         path = quote(scope["raw_path"], safe="/%:@!$&'()*+,;=~")

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from email import message_from_bytes
 from email.policy import HTTP
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import msgspec
 
 from leveret.node.definitions.contents import DefinitionsError, named
 from leveret.node.definitions.files import batches, decode_definitions
-from leveret.node.doors.calls import Call, bad_request, not_found, read_body
+from leveret.node.doors.calls import (
+    VALUES_MAX,
+    Call,
+    bad_request,
+    check_values,
+    not_found,
+    read_body,
+)
 from leveret.node.doors.http import route
 from leveret.node.doors.lists import Rows, Shown, one_of
 from leveret.node.operations.changes import Outcome
@@ -24,6 +32,9 @@ from leveret.node.operations.processors import (
 )
 from leveret.node.operations.rights import check_tag
 from leveret.processors import COMPONENT
+
+VALUE_BYTES_MIN: Final = 5
+"""The average value in a file of definitions has a name, so it is longer than this."""
 
 
 @route("GET /api/definitions", "GET /api/definitions/{vhost}", "GET /api/all-configuration")
@@ -41,9 +52,12 @@ async def take_definitions(call: Call, vhost: str | None = None) -> None:
     check_tag(call.asker, "administrator")
     octets, kind = await read_body(call.request), call.request.headers.get("content-type", "")
     if kind.lower().startswith("multipart/form-data"):
-        octets = _uploaded(kind, octets)
+        octets = await call.parts.in_thread(partial(_uploaded, kind, octets))
+    await check_values(octets, max(VALUES_MAX, len(octets) // VALUE_BYTES_MIN))
     try:
-        definitions, _ = decode_definitions(octets, "the body", vhost=vhost)
+        definitions, _ = await call.parts.in_thread(
+            partial(decode_definitions, octets, "the body", vhost=vhost)
+        )
     except DefinitionsError as error:
         raise bad_request(str(error)) from None
     refused: list[str] = []

@@ -8,6 +8,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from leveret.actors import paced
 from leveret.amqp import Properties
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.plain import plain_table
@@ -27,6 +28,8 @@ GET_MAX: Final = 1000
 """Messages that one call gets."""
 GET_BYTES_MAX: Final = BODY_BYTES_MAX
 """Their bodies are held in memory together: when they are so long, a call gets no more."""
+HEADER_WEIGHT: Final = 32
+"""Decoded headers take up to so many times their size. The first KiB of each isn't counted."""
 DELAYED_SHOWN: Final = 100
 DELAYED_ASKED: Final = 10
 """Queues that are asked once more."""
@@ -52,7 +55,10 @@ async def publish(call: Call, vhost: str, exchange: str) -> Shown:
     Request fields: `routing_key`, `properties`, `payload`, `payload_encoding`. The encoding is
     `string` or `base64`.
     """
-    given = await call.body(dict[str, Any])
+    if call.parts.catalog.model.permission(call.asker.user, vhost) is None:
+        async with channel(call, vhost):
+            pass  # the broker refuses the caller before the body is read
+    given = await call.body(dict[str, Any], BODY_BYTES_MAX)
     missing = [f"{{key_missing,{name}}}" for name in NEEDED if given.get(name) is None]
     if missing:
         raise bad_request(f"[{','.join(missing)}]")
@@ -100,13 +106,13 @@ async def get_messages(
             if message is None:
                 break
             got.append(message)
-            size_bytes += len(message.body)
+            size_bytes += len(message.body) + HEADER_WEIGHT * max(len(message.header) - 1024, 0)
         for message in got:
             if mode == "ack_requeue_false":
                 await message.ack()
             else:
                 await message.reject(requeue=mode.endswith("true"))
-    return [_shown(message, encoding, truncate) for message in got]
+    return [_shown(message, encoding, truncate) async for message in paced(got)]
 
 
 @route("GET /api/queues/{vhost}/{queue}/peek")

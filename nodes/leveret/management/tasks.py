@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from leveret.client import NotFound, Properties, Unroutable
-from leveret.node.doors.calls import Call, bad_request
+from leveret.node.doors.calls import BODY_BYTES_MAX, Call, bad_request, check_values
 from leveret.node.doors.http import route
 from leveret.node.doors.lists import Shown, fields
 from leveret.node.operations.entities import list_queues
@@ -85,7 +85,7 @@ async def _chords(call: Call, vhost: str) -> list[Shown]:
     ]
 
 
-@route("POST /api/tasks/{vhost}")
+@route("POST /api/tasks/{vhost}", body_bytes_max=BODY_BYTES_MAX)
 async def call_task(
     call: Call,
     vhost: str,
@@ -103,8 +103,8 @@ async def call_task(
     request = Request(
         task=task,
         id=new_id(),
-        args=_read(args, list[Any]),
-        kwargs=_read(kwargs, dict[str, Any]),
+        args=await _read(args, list[Any]),
+        kwargs=await _read(kwargs, dict[str, Any]),
         origin=f"{call.asker.user} by HTTP",
         reply_to=STREAM if keeps_results else None,
         ignore_result=not keeps_results,
@@ -118,12 +118,13 @@ async def call_task(
     return {"id": request.id}
 
 
-def _read(given: T | str, kind: type[T]) -> T:
+async def _read(given: T | str, kind: type[T]) -> T:
     if not isinstance(given, str):
         return given
+    await check_values(given.encode())
     try:
         return msgspec.json.decode(given, type=kind)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise bad_request(f"arguments: {error}") from None
 
 

@@ -37,6 +37,7 @@ class Stream:
         """first: the message that has come already."""
         self._websocket = websocket
         self._first = first
+        self._unread = memoryview(b"")
 
     def _octets(self, message: Message) -> bytes | None:
         """Return what a message of the client has; None: a text, which is none of MQTT's."""
@@ -54,8 +55,8 @@ class Stream:
             raise trio.BrokenResourceError from error
 
     async def receive(self, size_max: int) -> bytes:
-        """Return what came; none at the end."""
-        while True:
+        """Return up to `size_max` bytes of what came; none at the end."""
+        while not self._unread:
             message, self._first = self._first, None
             if message is None:
                 message = await self._websocket.receive()
@@ -64,8 +65,10 @@ class Stream:
             data = self._octets(message)
             if data is None:
                 return b""
-            if data:
-                return data
+            self._unread = memoryview(data)
+        part, rest = self._unread[:size_max], self._unread[size_max:]
+        self._unread = rest or memoryview(b"")  # an empty view would keep the message in memory
+        return bytes(part)
 
     async def close(self) -> None:
         """Close it."""

@@ -37,6 +37,8 @@ OTHER_BYTES_MAX: Final = 1 << 20
 """Of a packet that has no message."""
 ENVELOPE_BYTES_MAX: Final = 128 * 1024
 """What a PUBLISH may have beside its message."""
+FILTERS_MAX: Final = 16_384
+"""In one SUBSCRIBE or UNSUBSCRIBE: more than a client may have subscriptions."""
 
 _PUBLISH: Final = 3
 _ACKNOWLEDGEMENTS: Final[dict[int, type[PubAck | PubRec | PubRel | PubComp]]] = {
@@ -219,8 +221,9 @@ class Decoder:
         elif kind == 8:
             packet_id = _packet_id(reader)
             found = reader.properties(_OF_SUBSCRIBE) if is_v5 else {}
-            wishes = []
+            wishes: list[Wish] = []
             while reader.left:
+                _check_filters(len(wishes))
                 wishes.append(_wish(reader.text(), reader.number(1), is_v5=is_v5))
             if not wishes:
                 raise MqttError(Reason.PROTOCOL_ERROR, "SUBSCRIBE has no topic filter")
@@ -229,8 +232,9 @@ class Decoder:
             packet_id = _packet_id(reader)
             if is_v5:
                 reader.properties(_OF_UNSUBSCRIBE)
-            filters = []
+            filters: list[str] = []
             while reader.left:
+                _check_filters(len(filters))
                 filters.append(reader.text())
             if not filters:
                 raise MqttError(Reason.PROTOCOL_ERROR, "UNSUBSCRIBE has no topic filter")
@@ -284,6 +288,13 @@ class Decoder:
             reader.binary() if flags & 0x40 else None,
             will,
             found,
+        )
+
+
+def _check_filters(count: int) -> None:
+    if count >= FILTERS_MAX:
+        raise MqttError(
+            Reason.PACKET_TOO_LARGE, f"a packet has more than {FILTERS_MAX} topic filters"
         )
 
 

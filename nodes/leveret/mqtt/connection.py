@@ -360,7 +360,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         except errors.AmqpError:
             return True  # which `_store` finds, too
         self._waiting.appendleft(packet)
-        self.flow.published(_kept_bytes(packet))
+        self.flow.enqueue(_kept_bytes(packet))
         self.work(self._look_after_retained(key, keeps=bool(packet.payload)))
         return False
 
@@ -476,9 +476,22 @@ def _route(routing_key: str) -> bytes:
 def _kept_bytes(packet: object) -> int:
     match packet:
         case Publish():
-            return MESSAGE_BYTES + len(packet.payload)
+            return (
+                MESSAGE_BYTES
+                + len(packet.payload)
+                + len(packet.topic)
+                + _size_of(packet.properties)
+            )
         case Subscribe():
-            return sum((MESSAGE_BYTES + len(one.topic_filter) for one in packet.wishes), 0)
+            size_bytes = _size_of(packet.properties)
+            return sum((MESSAGE_BYTES + len(one.topic_filter) for one in packet.wishes), size_bytes)
+        case Disconnect():
+            return MESSAGE_BYTES + _size_of(packet.properties)
         case Unsubscribe():
             return sum((MESSAGE_BYTES + len(one) for one in packet.topic_filters), 0)
     return MESSAGE_BYTES
+
+
+def _size_of(found: Properties) -> int:
+    """Return roughly the memory that decoded properties take."""
+    return 4 * len(repr(found)) if found else 0

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from leveret.broker.connections.dialect import Dialect
 
 from .clients import Clients
+from .codec import CONNECT_BYTES_MAX
 from .connection import MqttConnection
 from .login import Codec, Login
 from .retained import RetainedTopics
@@ -45,4 +46,5 @@ def mqtt(
             retained=RetainedTopics(directory),
             expiry_max_s=session_expiry_max_s,
         ),
+        login_bytes_max=CONNECT_BYTES_MAX,
     )

@@ -47,6 +47,9 @@ Value = int | str | bytes | list[int] | list[tuple[str, str]]
 Properties = dict[Property, Value]
 """`USER` has a list of pairs, `SUBSCRIPTION_IDENTIFIER` of numbers; others stand there once."""
 
+PROPERTIES_MAX: Final = 8_192
+"""In one packet. Each takes microseconds to decode, while other clients wait."""
+
 _TEXTS: Final = frozenset(
     {
         Property.CONTENT_TYPE,
@@ -165,6 +168,10 @@ class Reader:
         users: list[tuple[str, str]] = []
         numbers: list[int] = []
         while inner.left:
+            if len(users) + len(numbers) >= PROPERTIES_MAX:
+                raise MqttError(
+                    Reason.PACKET_TOO_LARGE, f"a packet has more than {PROPERTIES_MAX} properties"
+                )
             identifier = inner.variable()
             name = _BY_NUMBER.get(identifier)
             if name is None:

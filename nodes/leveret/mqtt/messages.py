@@ -14,17 +14,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from leveret.amqp import properties as amqp
-from leveret.amqp.editing import HEADER_BYTES_MAX
+from leveret.amqp.editing import CONVERSION_ERROR, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 
-from .fields import OCTETS_MAX, Properties, Property
+from .fields import OCTETS_MAX, PROPERTIES_MAX, Properties, Property
 from .reasons import MqttError, Reason
 from .topics import topic_of_key
 
@@ -40,6 +40,11 @@ CORRELATION: Final = "x-correlation-id"
 
 KEPT: Final = 2
 """Value of `RETAIN` in a message that is kept for later subscribers."""
+
+REMEMBERED_BYTES_MAX: Final = 512
+"""Headers that are larger are read anew each time."""
+USERS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
+"""Of the user properties of a delivery. Each value in a header's list repeats the header's name."""
 
 _SIZE_AT: Final = 4
 _SIZE_END: Final = 12
@@ -170,7 +175,8 @@ class Facts(NamedTuple):
 
 def facts_of(header: bytes) -> Facts:
     """Return what the content header of a message says; whoever published it."""
-    return _facts_of(header[_SIZE_END:])
+    read = _facts_of if len(header) <= REMEMBERED_BYTES_MAX else _facts_of.__wrapped__
+    return read(header[_SIZE_END:])
 
 
 @lru_cache(maxsize=1024)
@@ -202,8 +208,9 @@ def _facts_of(tail: bytes) -> Facts:
     if topic is None and (reply_to := properties.reply_to or "").startswith(_TOPIC_ADDRESS):
         topic = unquote(reply_to.removeprefix(_TOPIC_ADDRESS)) or None
     if isinstance(topic, str) and _fits(topic):
-        whole = headers.get(WHOLE_RESPONSE_TOPIC, topic_of_key(topic))
-        found[Property.RESPONSE_TOPIC] = _clean(str(whole))
+        whole = headers.get(WHOLE_RESPONSE_TOPIC)
+        whole = whole if isinstance(whole, str) and _fits(whole) else topic_of_key(topic)
+        found[Property.RESPONSE_TOPIC] = _clean(whole)
     if headers.get(FORMAT) == 1:
         found[Property.PAYLOAD_FORMAT] = 1
     expires_s = 0
@@ -212,13 +219,7 @@ def _facts_of(tail: bytes) -> Facts:
         found[Property.MESSAGE_EXPIRY] = min(left_s, EXPIRY_S_MAX)
         if properties.timestamp and QOS in headers:  # other publishers may set any time
             expires_s = properties.timestamp + left_s
-    users = [
-        (_clean(name), _clean(text))
-        for name, value in headers.items()
-        if not name.startswith(_TAKEN)
-        for one in (value if isinstance(value, list) else [value])
-        if (text := _text_of(one)) is not None and _fits(text)
-    ]
+    users = _users_of(headers)
     if users:
         found[Property.USER] = users
     return Facts(
@@ -228,6 +229,23 @@ def _facts_of(tail: bytes) -> Facts:
         publisher if isinstance(publisher, str) else "",
         expires_s,
     )
+
+
+def _users_of(headers: Mapping[str, Value]) -> list[tuple[str, str]]:
+    """Return headers as user properties; if they are too many, one property that says so."""
+    users: list[tuple[str, str]] = []
+    count = size_bytes = 0
+    for name, value in headers.items():
+        if name.startswith(_TAKEN):
+            continue
+        for one in value if isinstance(value, list) else [value]:
+            count += 1
+            if (text := _text_of(one)) is not None and _fits(text):
+                users.append((_clean(name), _clean(text)))
+                size_bytes += len(name) + len(text)
+            if count > PROPERTIES_MAX or size_bytes > USERS_BYTES_MAX:
+                return [(CONVERSION_ERROR, "the headers were left out: they have too many values")]
+    return users
 
 
 def _text_of(value: Value) -> str | None:

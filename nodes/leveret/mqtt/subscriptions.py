@@ -115,7 +115,7 @@ class Subscriptions(dict[str, Subscription]):
             found = [one for one in found if not is_hidden(one.filter.pattern, topic)]
             is_wanted &= bool(found) or not any(is_hidden(one.filter.pattern, topic) for one in own)
         return Target(
-            binary(topic.encode("utf-8", "surrogateescape")) if is_wanted else b"",
+            binary(topic.encode(errors="replace")) if is_wanted else b"",
             max((one.qos for one in found), default=1),
             bool(found) and all(one.no_local for one in found),
             any(one.retain_as_published for one in found),

@@ -68,7 +68,9 @@ class ClientPorts:
         self._streams = Hub(services.directory, ground.peers)
         nursery.start_soon(self._streams.run)
         self._dialects = {
-            "amqp": AMQP._replace(others=dict.fromkeys(BEGINNINGS, amqp10(respond))),
+            "amqp": AMQP._replace(
+                others=dict.fromkeys(BEGINNINGS, amqp10(respond, ground.catalog))
+            ),
             "stomp": stomp(server=f"{config.amqp.server_product}/{config.amqp.server_version}"),
             "stream": stream(self._streams, is_tls=False),
             "stream_tls": stream(self._streams, is_tls=True),

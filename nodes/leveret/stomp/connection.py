@@ -20,7 +20,7 @@ from leveret.broker.connections.messages import Beat, HungUp
 from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
 from leveret.broker.publishing.run import MESSAGE_BYTES
 
-from .codec import Failed, encode, encode_error, encode_receipt
+from .codec import HEAD_BYTES_MAX, Failed, encode, encode_error, encode_receipt
 from .deliveries import MessageEncoder
 from .destinations import TEMPORARY, parse_destination
 from .frames import Frame, StompError, error_of, is_number
@@ -45,6 +45,8 @@ log = logging.getLogger(__name__)
 SILENT_LOOKS: Final = 3
 """How often an interval a client is looked at that promised to say something; `Flow` gives it up at
 the sixth, after two intervals, as RabbitMQ does."""
+HEADER_BYTES: Final = 64
+"""The memory that a decoded header takes in addition to its size."""
 BEAT: Final = b"\n"
 SEPARATOR: Final = "@@"
 """Between the parts of a message's identifier: consumer tag, session and delivery tag."""
@@ -84,7 +86,12 @@ class StompConnection(OneChannelConnection[str]):
 
     def _kept_bytes(self, event: object) -> int:
         if isinstance(event, Frame):
-            return MESSAGE_BYTES + event.size_bytes + len(event.body)
+            return (
+                MESSAGE_BYTES
+                + event.size_bytes
+                + len(event.body)
+                + HEADER_BYTES * len(event.headers)
+            )
         return MESSAGE_BYTES
 
     def _take(self, event: object) -> None:
@@ -347,4 +354,5 @@ def stomp(*, server: str) -> Dialect:
 
     server: what CONNECTED says of the broker, as `name/version`.
     """
-    return Dialect("{'STOMP',\"1.2\"}", Codec, Login, partial(StompConnection, server=server))
+    actor = partial(StompConnection, server=server)
+    return Dialect("{'STOMP',\"1.2\"}", Codec, Login, actor, login_bytes_max=HEAD_BYTES_MAX)

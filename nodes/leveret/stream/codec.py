@@ -33,6 +33,8 @@ ID_BYTES: Final = 8
 """Of a publishing id."""
 ITEMS_MAX: Final = 10_000
 """Of a list or map in a request."""
+ENTRIES_MAX: Final = FRAME_MAX // 12
+"""Of a publish frame: as many as fit into a frame of the proposed size."""
 
 u8: Final = Struct(">B").pack
 u16: Final = Struct(">H").pack
@@ -184,6 +186,9 @@ class Decoder:
         publisher, count = _PUBLISHER.unpack_from(data, at)
         size_bytes, size_max = end - at, self._message_size_max
         at += _PUBLISHER.size
+        if ENTRIES_MAX < count <= size_bytes // (ID_BYTES + SIZE.size):
+            reason = f"frame too large: it has {count} messages, and the limit is {ENTRIES_MAX}"
+            raise Refused(Code.FRAME_TOO_LARGE, reason)
         if take_entries is not None and not has_values:
             taken = take_entries(data, at, end, count, size_max, UNCOMPRESSED_BYTES_MAX)
             if taken is not None:

@@ -61,6 +61,7 @@ UPDATE_WITHIN_S: Final = 60.0
 """How long a client may take to answer a consumer update. Its group waits meanwhile."""
 NEVER: Final = (SEQUENCE, 1 << 62)
 """The position of a consumer that the stream's leader only counts."""
+_SMALL: Final = frozenset({frames.Heartbeat, frames.Credit})
 
 
 class Replied(NamedTuple):
@@ -106,6 +107,8 @@ class StreamConnection(OneChannelConnection[None]):
         self._submitted = 0
         """Commands that the shards haven't applied yet."""
         self._will_look = False
+        self._is_deferred = False
+        """Its deliveries are expensive, and wait for their next slice."""
         self._closing: frames.Close | None = None
 
     def receive(self, message: object) -> None:
@@ -146,8 +149,13 @@ class StreamConnection(OneChannelConnection[None]):
         """Submit what was published, deliver what is new, and send it all."""
         if self._gathering:
             self._submit_gathered()
-        if self.subscriptions:
-            self._deliver()
+        if self.subscriptions and not self._is_deferred:
+            if self._delivery_pacer.must_wait(TURN_BYTES):
+                self._is_deferred = True
+                self._delivery_pacer.defer(TURN_BYTES, self._resume)
+            else:
+                with self._delivery_pacer.timing(TURN_BYTES):
+                    self._deliver()
         if self._closing is not None and not self._submitted and self._is_open:
             self.send(codec.response(self._closing))
             self._codec.state = ConnectionState.CLOSED
@@ -162,7 +170,7 @@ class StreamConnection(OneChannelConnection[None]):
     def _kept_bytes(self, event: object) -> int:
         if isinstance(event, frames.Publish):
             return MESSAGE_BYTES + event.size_bytes
-        return MESSAGE_BYTES + len(repr(event))
+        return MESSAGE_BYTES if type(event) in _SMALL else frames.size_of(event)
 
     def _take(self, event: object) -> None:
         match event:
@@ -318,6 +326,12 @@ class StreamConnection(OneChannelConnection[None]):
                 Code.SUBSCRIPTION_ID_IN_USE,
                 "another subscription on this connection already has this id",
             )
+        used_bytes = sum(one.size_bytes for one in self.subscriptions.values())
+        if used_bytes + frames.size_of(request) > self.flow.in_flight_bytes_max:
+            raise Refused(
+                Code.PRECONDITION_FAILED,
+                "the properties of this connection's subscriptions exceed limits.in_flight_bytes",
+            )
         properties, partition = request.properties, None
         if is_set(properties, "single-active-consumer"):
             if not properties.get("name"):
@@ -381,6 +395,10 @@ class StreamConnection(OneChannelConnection[None]):
         if not self._will_look:
             self._will_look = True
             tell(self.ref, Look())
+
+    def _resume(self) -> None:
+        self._is_deferred = False
+        self._look_soon()
 
     def _deliver(self) -> None:
         budget_bytes = 0 if self._held.parts else TURN_BYTES
@@ -515,8 +533,11 @@ class StreamConnection(OneChannelConnection[None]):
             self._release()
 
     def _fail(self, error: errors.AmqpError) -> None:
-        code = Code.INTERNAL_ERROR if error.reply_code == 541 else Code.OK
-        self._close(code, error.reply_text)
+        """Hang up without a Close frame, like RabbitMQ: the JavaScript client crashes at one."""
+        if self._codec.state is ConnectionState.RUNNING and not self._is_over:
+            self._log_failure(error, 0)
+            self._codec.state = ConnectionState.CLOSED
+            self._release()
 
     def _refused(self, error: errors.ProtocolError) -> None:
         self._close(Code.INTERNAL_ERROR, str(error))

@@ -323,3 +323,17 @@ FRAMES: Final[dict[int, type[Frame]]] = {
     for kind in (*Frame.__subclasses__(), *Request.__subclasses__())
     if kind is not Request
 } | {RESPONSE | Tune.KEY: Tune}
+
+
+def size_of(value: object) -> int:
+    """Return roughly the memory that a decoded request, or one of its fields, takes."""
+    match value:
+        case str() | bytes():
+            return 64 + len(value)
+        case Frame():
+            return sum(map(size_of, msgspec.structs.astuple(value)), 256)
+        case dict():
+            return 128 * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
+        case list():
+            return 64 * len(value) + sum(map(len, value))
+    return 0

@@ -10,31 +10,34 @@ from functools import lru_cache
 from typing import Final
 
 from leveret.amqp.delivery import encode_record, encode_route
-from leveret.amqp.editing import EditedHeader
+from leveret.amqp.editing import CONVERSION_ERROR, HEADER_BYTES_MAX, EditedHeader
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.fields import cut_shortstr
+from leveret.amqp.fields import SHORTSTR_MAX, cut_shortstr
 from leveret.amqp.properties import Properties
 from leveret.amqp10.errors import Failure
 from leveret.amqp10.messages import Converted, converted, section, sections
-from leveret.amqp10.values import Symbol, decode
+from leveret.amqp10.values import Reader, Symbol
 from leveret.broker.queues.leader.filters import VALUE_HEADER
 
 _ANNOTATIONS: Final = 0x72
 _DATA: Final = 0x75
 _BODIES: Final = range(_DATA, 0x78)
 _PERSISTENT: Final = Properties(delivery_mode=2)
+_Section = tuple[int, int, int, int]
 
 
 def record_of(stream: str, message: bytes, filter_value: str | None) -> bytes:
     """Return the stored form of a message. If it isn't AMQP 1.0, all its bytes are the body."""
     found = _converted(message)
     header = found.header
-    if filter_value is not None:
+    if filter_value:
         with suppress(AmqpError):
             edited = EditedHeader(header)
             edited[VALUE_HEADER] = filter_value
-            header = edited.encode()
-    return encode_record(_route(*found.route or ("", stream)), header, found.body)
+            if len(longer := edited.encode()) <= HEADER_BYTES_MAX:
+                header = longer
+    exchange, key = found.route or ("", stream)
+    return encode_record(_route(exchange[:SHORTSTR_MAX], key[:SHORTSTR_MAX]), header, found.body)
 
 
 def _converted(message: bytes) -> Converted:
@@ -42,16 +45,27 @@ def _converted(message: bytes) -> Converted:
         with suppress(Failure):
             return converted(message)
         with suppress(Failure):
-            return converted(_repaired(message))
+            parts = sorted(sections(message))
+            try:
+                return converted(_repaired(message, parts))
+            except Failure as failure:
+                return _body_only(message, parts, failure)
     return Converted(_PERSISTENT.encode(len(message)), message, None, None)
 
 
-def _repaired(message: bytes) -> bytes:
+def _body_only(message: bytes, parts: list[_Section], failure: Failure) -> Converted:
+    """Return the fallback for a message whose properties can't be converted."""
+    reason = f"the properties were left out: {failure.description:.200}"
+    note = section(_ANNOTATIONS, {Symbol(CONVERSION_ERROR): reason})
+    return converted(note + _repaired(message, [one for one in parts if one[0] in _BODIES]))
+
+
+def _repaired(message: bytes, given_parts: list[_Section]) -> bytes:
     """Return a message as AMQP 1.0 requires it: in order, with a body, and annotations `x-…`."""
-    parts, has_body = [], False
-    for code, at, start, end in sorted(sections(message)):
+    parts, has_body, reader = [], False, Reader(message)
+    for code, at, start, end in given_parts:
         has_body |= code in _BODIES
-        if code == _ANNOTATIONS and isinstance(given := decode(message, start)[0], dict):
+        if code == _ANNOTATIONS and isinstance(given := reader.decode(start)[0], dict):
             names = [name for name in given if isinstance(name, str) and name.startswith("x-")]
             kept = {Symbol(name): given[name] for name in names if name.isascii()}
             parts.append(section(code, kept))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import accumulate, compress, islice
-from operator import lt
+from operator import itemgetter, lt
 from struct import unpack
 from typing import TYPE_CHECKING, Final
 
@@ -58,9 +58,8 @@ class Publisher:
         if frame.invalid:
             self._refuse(frame.invalid, Code.PRECONDITION_FAILED)
         if len(frame.ids) > ENTRIES_MAX * ID_BYTES:
-            singles = _singles(frame)
-            while part := list(islice(singles, ENTRIES_MAX)):
-                self._gather(_joined(part))
+            for part in _split(frame, ENTRIES_MAX):
+                self._gather(part)
         elif frame.ids:
             self._gather(frame)
 
@@ -91,7 +90,7 @@ class Publisher:
             if not all(map(lt, numbers, numbers[1:])):
                 # The stream only drops duplicates at the start of a chunk.
                 is_new = map(lt, accumulate(numbers, max, initial=-1), numbers)
-                new = _joined([*compress(_singles(_joined(gathered)), is_new)])
+                new = _joined([*compress(_split(_joined(gathered), 1), is_new)])
                 gathered, ids, messages = [new], new.ids, new.messages
         parts = [frame.entries for frame in gathered]
         command = stream_commands.append(
@@ -121,12 +120,18 @@ class Publisher:
         self._host.send(codec.publish_error(self.number, ids, code))
 
 
-def _singles(frame: Publish) -> Iterator[Publish]:
-    """Yield a frame for each entry of `frame`."""
-    for place, (start, end, messages) in enumerate(entries_in(frame.entries)):
-        own_id = frame.ids[place * ID_BYTES : (place + 1) * ID_BYTES]
-        entry, values = frame.entries[start:end], frame.values[place : place + 1]
-        yield Publish(frame.publisher, own_id, entry, messages, values, b"", ID_BYTES + len(entry))
+def _split(frame: Publish, count: int) -> Iterator[Publish]:
+    """Yield frames that each have up to `count` of the entries of `frame`."""
+    entries, first = entries_in(frame.entries), 0
+    while part := list(islice(entries, count)):
+        stop = first + len(part)
+        ids, data = (
+            frame.ids[first * ID_BYTES : stop * ID_BYTES],
+            frame.entries[part[0][0] : part[-1][1]],
+        )
+        messages, values = sum(map(itemgetter(2), part)), frame.values[first:stop]
+        yield Publish(frame.publisher, ids, data, messages, values, b"", len(ids) + len(data))
+        first = stop
 
 
 def _joined(parts: Sequence[Publish]) -> Publish:

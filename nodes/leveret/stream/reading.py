@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from leveret.actors import is_slice_over
 from leveret.amqp10.messages import octets_of
 from leveret.broker.queues.leader.filters import values_of
 from leveret.broker.queues.replicated.arrivals import SECOND_MS
@@ -30,7 +31,7 @@ class Wanted(NamedTuple):
     """The filter of a subscription."""
 
     values: frozenset[str | None]
-    """None stands for messages without a filter value."""
+    """None and "" stand for messages without a filter value."""
 
     def matches(self, values: Iterable[str | None]) -> bool:
         """Return whether a chunk with these filter values is delivered."""
@@ -41,7 +42,7 @@ def wanted_by(properties: Mapping[str, str]) -> Wanted | None:
     """Return the filter that a subscription's properties describe, if any."""
     values: set[str | None] = {one for key, one in properties.items() if key.startswith("filter.")}
     if values and is_set(properties, "match-unfiltered"):
-        values.add(None)
+        values |= {None, ""}
     return Wanted(frozenset(values)) if values else None
 
 
@@ -108,6 +109,11 @@ def _converted(
     count = len(records)
     if wanted is not None and not any(wanted.matches(values_of(one) or [None]) for one in records):
         return StoredChunk(first, count, count, 0, 0, size, 0, 0, stamp_ms), None
-    messages = (octets_of(bytes(record), redelivered=False) for record in records)
-    data = b"".join(SIZE.pack(len(message)) + message for message in messages)
+    parts: list[bytes] = []
+    for record in records:
+        if is_slice_over() and parts:
+            break
+        message = octets_of(bytes(record), redelivered=False)
+        parts.append(SIZE.pack(len(message)) + message)
+    count, data = len(parts), b"".join(parts)
     return StoredChunk(first, count, count, 0, 0, len(data), 0, zlib.crc32(data), stamp_ms), data

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.actors import paced
 from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.queues.replicated import machine, stream_commands
 from leveret.broker.queues.replicated.stream_commands import Facts
 from leveret.consensus import Unknown
@@ -53,7 +55,7 @@ class Requests:
         reason = ""
         for right in rights:
             try:
-                self._rights.check(kind, name, right)
+                self._rights.check(kind, name[: SHORTSTR_MAX + 1], right)  # no name is longer
             except AmqpError as error:
                 reason = error.reply_text
             else:
@@ -127,21 +129,21 @@ class Requests:
                 self.check(request.super_stream, "write", "read", kind="exchange")
                 return listed(map(text, await topology.partitions(request.super_stream)))
             case frames.CreateSuperStream(_, name, partitions, keys, arguments):
-                self._check_super_stream(name, partitions)
+                await self._check_super_stream(name, partitions)
                 await topology.create_super_stream(name, partitions, keys, arguments)
             case frames.DeleteSuperStream(_, name):
-                self._check_super_stream(name, ())
+                await self._check_super_stream(name, ())
                 partitions = await topology.partitions(name)
-                self._check_super_stream(name, partitions)
+                await self._check_super_stream(name, partitions)
                 await topology.delete_super_stream(name, partitions)
             case _:
                 raise Refused(Code.PRECONDITION_FAILED, "the connection is already open")
         return b""
 
-    def _check_super_stream(self, name: str, partitions: Sequence[str]) -> None:
+    async def _check_super_stream(self, name: str, partitions: Sequence[str]) -> None:
         self.check(name, "configure", kind="exchange")
         self.check(name, "read", kind="exchange")
-        for partition in partitions:
+        async for partition in paced(partitions):
             self.check(partition, "configure")
             self.check(partition, "write")
 
@@ -174,7 +176,7 @@ class Requests:
         # Some clients use a node's reference as an index into the list of nodes.
         references: dict[Address, int] = {}
         streams = []
-        for name in names:
+        async for name in paced(names):
             code, nodes = self._nodes_of(name, is_current=is_current)
             found = [references.setdefault(address, len(references)) for address in nodes]
             leader, *replicas = found or [NO_LEADER]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from leveret.actors import is_slice_over
 from leveret.broker.queues.replicated import stream_commands
 
-from . import codec
+from . import codec, frames
 from .descriptions import SubscriptionSeen
 from .frames import OffsetSpec, Start
 from .reading import read_chunk, resolve, wanted_by
@@ -40,6 +41,7 @@ class Subscription:
         self.shard = shard
         self.consumer = consumer
         self._properties = request.properties
+        self.size_bytes = frames.size_of(request)
         self.credit: int = request.credit
         self._consumed = 0
         self.position: int | None = None
@@ -93,6 +95,8 @@ class Subscription:
             budget_bytes -= chunk.size + CHUNK_COST_BYTES
             if not chunk.log_entry:
                 budget_bytes -= chunk.messages * MESSAGE_COST_BYTES
+                if is_slice_over():
+                    budget_bytes = 0
             if entries is not None:
                 head = codec.deliver_head(
                     self.number,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from leveret.actors import paced
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, Value, encode_table
 from leveret.broker import arguments
@@ -110,9 +111,8 @@ class Topology:
     ) -> None:
         """Create a super stream. If a part of it is refused, delete the other parts again."""
         _check_super_stream(name, partitions, keys)
-        tables = [
-            self._table(one, {"queue-leader-locator": "balanced", **given}) for one in partitions
-        ]
+        given = {"queue-leader-locator": "balanced", **given}
+        tables = [self._table(one, given) async for one in paced(partitions)]
         await self.catch_up()
         model, vhost = self._catalog.model, self._vhost
         for partition in partitions:

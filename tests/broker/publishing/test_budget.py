@@ -45,7 +45,8 @@ class Sending:
 
     async def run(self) -> None:
         client = self._client
-        await read(cast("ClientStream", self), client.server, client.ref, client.flow)
+        stream = cast("ClientStream", self)
+        await read(stream, client.server, client.ref, client.flow, lambda _, size: size)
 
     def hang_up(self) -> None:
         self._rest = b""

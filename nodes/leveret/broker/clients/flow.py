@@ -68,6 +68,7 @@ class Flow:
         """Called when it becomes one."""
         self._counted_bytes = 0
         """What of the budget is given back here, and not by a run that comes home."""
+        self._queued_bytes = 0
         self.unfinished_bytes = 0
         """What is here of messages that are not whole yet."""
         self.begins_message: Callable[[], None] = lambda: None
@@ -109,6 +110,22 @@ class Flow:
         """Count what was handled of it."""
         self._counted_bytes -= size_bytes
         self.budget.give(size_bytes)
+        self.in_flight_bytes -= size_bytes
+        if self._is_stopped:
+            self._look()
+
+    def enqueue(self, size_bytes: int) -> None:
+        """Count input that has to wait for this connection's actor, or for its earlier requests."""
+        self._queued_bytes += size_bytes
+        self.budget.queued_bytes += size_bytes
+        self._count(size_bytes)
+        if self.budget.queued_bytes > self.budget.bytes_max:
+            self._stop()
+
+    def dequeue(self, size_bytes: int) -> None:
+        """Count such input as handled."""
+        self._queued_bytes -= size_bytes
+        self.budget.queued_bytes -= size_bytes
         self.in_flight_bytes -= size_bytes
         if self._is_stopped:
             self._look()
@@ -235,6 +252,7 @@ class Flow:
         self.assembles(0)
         self.budget.end_turn(self)
         self.unheld(self._held_bytes)
+        self.dequeue(self._queued_bytes)
         self.budget.give(self._counted_bytes)
         self._counted_bytes = 0
 

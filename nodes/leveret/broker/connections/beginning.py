@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import trio
 
+from leveret.actors import Pacer
 from leveret.broker.access import LoginRefused
 
 from .codec import Codec
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES: Final = 16_384
+LOGIN_BYTES_MAX: Final = 64 * 1024
 
 C = TypeVar("C", bound=Codec)
 
@@ -73,6 +75,10 @@ class Beginning(Generic[C]):
         self._told = told
         self.begun = b""
         """What the client said before this began."""
+        self.bytes_max = LOGIN_BYTES_MAX
+        """Once the client has sent more, nothing more is read."""
+        self._received_bytes = 0
+        self._pacer = Pacer()
         self.has_heard = False
         """The client said something: it doesn't only check whether the port is open."""
         self.is_being_checked = False
@@ -103,7 +109,23 @@ class Beginning(Generic[C]):
             )
             raise HandshakeFailed
         self.has_heard = True
-        return self._protocol.receive_data(data)
+        return await self._decode(data)
+
+    async def _decode(self, data: bytes) -> list[Event]:
+        """Return the events that `data` completes.
+
+        Raises:
+            HandshakeFailed: the client had already sent too much.
+        """
+        if self._received_bytes > self.bytes_max:
+            log.warning(
+                "closed a client's connection, because the client sent too much before its login",
+                extra={"connection": self._name, "limit_bytes": self.bytes_max},
+            )
+            raise HandshakeFailed
+        self._received_bytes += len(data)
+        with await self._pacer.admit(len(data) + self._protocol.unfinished_bytes):
+            return self._protocol.receive_data(data)
 
     def _offered(self, *mechanisms: str) -> list[str]:
         """Return those of a protocol's mechanisms that this client can use."""

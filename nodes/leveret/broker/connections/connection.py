@@ -11,13 +11,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, cast
 
 import trio
 
-from leveret.actors import Actor, EndBatch, tell
+from leveret.actors import Actor, EndBatch, EndSlice, Pacer, is_slice_over, tell
 from leveret.amqp import errors, spec
 from leveret.amqp.delivery import DeliverEncoder, encode_ack, encode_return
 from leveret.amqp.events import Ack, ChannelFailed, ConnectionFailed, Event, MethodReceived, Publish
@@ -32,7 +33,7 @@ from leveret.broker.clients.exclusive_queues import ExclusiveQueues
 from leveret.broker.clients.flow import LOOK_EVERY_S
 from leveret.broker.clients.rights import Rights
 from leveret.broker.publishing.numbering import parse_numbering
-from leveret.broker.publishing.run import PublishRun, Returned
+from leveret.broker.publishing.run import MESSAGE_BYTES, PublishRun, Returned
 from leveret.broker.queues.leader.consumer import WINDOW, WINDOW_BYTES
 from leveret.broker.queues.messages import (
     ConsumerCancelled,
@@ -62,6 +63,7 @@ from .messages import (
 )
 from .sending import Held, Sending
 from .sockets import GONE
+from .unsent import UnsentWatch
 
 log = logging.getLogger(__name__)
 
@@ -80,12 +82,20 @@ ALIKE_MIN: Final = 4
 """With fewer events, it isn't worth looking for publishes that can be taken together."""
 _destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
 
+EVENT_BYTES: Final = 64
+"""What an event counts for a `Pacer`."""
+
 MANY: Final = 256
 """Messages delivered at once that leave before others are looked at."""
+BATCH_BYTES_MAX: Final = 4 << 20
+"""Likewise, in bytes: a batch is copied once more when it is sent."""
 
 
 class ConnectionActor(Actor[object]):
     """See the module."""
+
+    events_at_once = 512
+    """After so many events, the actor checks whether other clients should have a turn."""
 
     def __init__(self, conversation: Conversation[Codec]) -> None:
         session, services, flow = conversation.session, conversation.services, conversation.flow
@@ -107,7 +117,10 @@ class ConnectionActor(Actor[object]):
         self._channels: dict[int, Channel] = {}
         self._epoch = 0
         self._written: list[tuple[Deliver, int, int]] = []
+        self._written_bytes = 0
         self._sending = Sending(conversation.stream)
+        self._event_pacer = Pacer()
+        self._unsent = UnsentWatch(session, flow, self._unsent_bytes, self._give_up_client)
         self._held = Held(services.gate, self._pass_gate)
         self._rests_on_disk = False
         """Something in `out` does, so that it is held where the gate is closed."""
@@ -135,14 +148,14 @@ class ConnectionActor(Actor[object]):
             self._take_offered()
         match message:
             case Received():
-                if len(message.events) < ALIKE_MIN:
+                if len(message.events) < ALIKE_MIN and not message.queued_bytes:
                     for event in message.events:
                         self._event(event)
                 else:
-                    self._many_events(message.events)
+                    self._events_in_slices(message)
                 message.is_taken = True
-                if message.is_counted:
-                    self.flow.taken(message.size_bytes)
+                if message.queued_bytes:
+                    self.flow.dequeue(message.queued_bytes)
             case PublishRun():
                 self._rests_on_disk |= message.waits_for_sync
                 self.flow.came_home(message)
@@ -154,7 +167,7 @@ class ConnectionActor(Actor[object]):
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None and channel.consuming.deliver(message):
                     self._offered[channel.number] = self._touched[channel.number] = channel
-                if len(message.sequences) >= MANY:
+                if len(message.sequences) >= MANY or self._written_bytes >= BATCH_BYTES_MAX:
                     raise EndBatch
             case OperationDone():
                 self._rests_on_disk = True
@@ -240,6 +253,7 @@ class ConnectionActor(Actor[object]):
             rest = self._sending.send(octets)
             if rest is not None:
                 self._is_sending = True
+                self._watch_unsent()
                 return self._sent_after(rest)
         if self._written or self._sending.is_broken or self._protocol.state is not RUNNING:
             self._sent()
@@ -267,7 +281,7 @@ class ConnectionActor(Actor[object]):
 
     def _sent(self) -> None:
         """Do what comes after a batch was written."""
-        written, self._written = self._written, []
+        written, self._written, self._written_bytes = self._written, [], 0
         for message, count, size_bytes in written:
             self._report(message, count, size_bytes)
         if self._sending.is_broken or self._protocol.state is ConnectionState.CLOSED:
@@ -309,6 +323,7 @@ class ConnectionActor(Actor[object]):
         self._rests_on_disk |= message.waits_for_sync
         self._heard_by.add(message.consumer.channel)
         self._written.append((message, count, size_bytes))
+        self._written_bytes += size_bytes
 
     def _take_offered(self) -> None:
         while self._offered:
@@ -344,6 +359,23 @@ class ConnectionActor(Actor[object]):
                 self.out.append(event.reply)
                 self._release()
                 self._close_soon()
+
+    def weigh(self, events: list[Event], size_bytes: int) -> int:
+        """Return the memory that `events` take, which were decoded from so many bytes."""
+        return size_bytes + MESSAGE_BYTES * len(events)
+
+    def _events_in_slices(self, message: Received) -> None:
+        events, step, pacer = message.events, self.events_at_once, self._event_pacer
+        for start in range(0, len(events), step):
+            part = events[start : start + step]
+            size_bytes = EVENT_BYTES * len(part)
+            is_admitted = not start and not message.queued_bytes  # by the reader
+            if not is_admitted and (pacer.must_wait(size_bytes) or (is_slice_over() and start)):
+                message.events = events[start:]
+                self.ref.put_back(message)
+                raise EndSlice(partial(pacer.wait, size_bytes))
+            with pacer.timing(size_bytes):
+                self._many_events(part)
 
     def _many_events(self, events: Iterable[Event]) -> None:
         """Handle events, and take the publishes that follow one with the same route together."""
@@ -606,8 +638,24 @@ class ConnectionActor(Actor[object]):
             "missed heartbeats from client: closing its connection",
             extra={"connection": self.session.name},
         )
+        self._give_up_client()
+
+    def _give_up_client(self) -> None:
+        """End the connection, even while a send is waiting for the client."""
         self._sending.give_up()
         tell(self.ref, HungUp())
+
+    def _watch_unsent(self) -> None:
+        if not self._unsent.is_running:
+            self._unsent.is_running = True
+            self.beside(self._unsent.run())
+
+    def _unsent_bytes(self) -> int:
+        """Return the size of the deliveries that wait because the client doesn't take them."""
+        if not self._is_sending:
+            return 0
+        queued = (one.records for one in self.ref.peek() if isinstance(one, Deliver))
+        return max(self._written_bytes + sum(sum(map(len, one)) for one in queued), 1)
 
     def _is_held(self) -> bool:
         """Whether an alarm has this publisher wait."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from leveret.amqp import ServerConnection
 
-from .beginning import CHUNK_BYTES, Beginning
+from .beginning import CHUNK_BYTES, LOGIN_BYTES_MAX, Beginning
 from .codec import Codec
 from .connection import ConnectionActor
 from .conversation import Conversation
@@ -34,6 +34,8 @@ class Dialect(NamedTuple):
     """What else clients of the same port may speak, by the octets with which they begin."""
     read_bytes_max: int = 0
     """If a client sends much, the reader takes up to so many bytes at once; 0: the usual size."""
+    login_bytes_max: int = LOGIN_BYTES_MAX
+    """What a client may send until it has logged in."""
 
     async def of(self, stream: ClientStream) -> tuple[Dialect, bytes]:
         """Return what a client speaks, and what it has said by then."""

@@ -159,7 +159,7 @@ class Handshake(Beginning[ServerConnection]):
                 data = await self._stream.receive(CHUNK_BYTES)
                 if not data:
                     return
-                self._protocol.receive_data(data)
+                await self._decode(data)
 
     async def _say(self, method: Method) -> None:
         await self._stream.send_all(self._protocol.send_method(0, method))

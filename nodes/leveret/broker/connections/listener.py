@@ -243,6 +243,7 @@ class Listener:
         """Tell all connections that alarms began (why) or ended (None)."""
         if reason != self._blocked_reason:
             self._blocked_reason = reason
+            self.budget.is_memory_low = "memory" in (reason or "")
             for client in self._connections.values():
                 tell(client.ref, Blocked(reason))
 
@@ -378,7 +379,7 @@ class Listener:
                     certified=certified,
                     told=partial(line.tell_of_login, self._services.directory.news),
                 )
-                handshake.begun = begun
+                handshake.begun, handshake.bytes_max = begun, dialect.login_bytes_max
                 session, ahead = await self._log_in(handshake)
             if place.cancelled_caught:
                 return

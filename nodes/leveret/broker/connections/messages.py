@@ -10,19 +10,16 @@ if TYPE_CHECKING:
 
 
 class Received:
-    """From the reader: what the client sent, and how many bytes that were.
+    """From the reader: what the client sent.
 
-    is_counted: its flow counts them, for it had to wait for its turn. is_taken: it had its turn.
+    queued_bytes: what its flow counts for it, if it had to wait. is_taken: it is handled.
     """
 
-    __slots__ = ("events", "is_counted", "is_taken", "size_bytes")
+    __slots__ = ("events", "is_taken", "queued_bytes")
 
-    def __init__(
-        self, events: list[Event], size_bytes: int = 0, *, is_counted: bool = False
-    ) -> None:
+    def __init__(self, events: list[Event]) -> None:
         self.events = events
-        self.size_bytes = size_bytes
-        self.is_counted = is_counted
+        self.queued_bytes = 0
         self.is_taken = False
 
 

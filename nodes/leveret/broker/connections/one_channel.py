@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from functools import partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import trio
 
-from leveret.actors import tell
+from leveret.actors import EndBatch, EndSlice, Pacer, is_slice_over, tell
 from leveret.amqp import errors, spec
 from leveret.amqp.errors import ProtocolError
 from leveret.amqp.states import ConnectionState
 from leveret.broker.channels.confirms import Confirms
 from leveret.broker.channels.operations.asking import error_of
-from leveret.broker.queues.messages import QueueFailed
+from leveret.broker.queues.messages import Deliver, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 
 from .answers import Answers
-from .connection import ConnectionActor
+from .connection import BATCH_BYTES_MAX, EVENT_BYTES, MANY, ConnectionActor
 from .messages import HungUp
 
 if TYPE_CHECKING:
@@ -42,6 +44,8 @@ log = logging.getLogger(__name__)
 
 CHANNEL: Final = 1
 """The one channel of a connection."""
+CONVERTED_BYTES: Final = 16 * 1024
+"""Messages are converted in parts of this size; a larger message is a part by itself."""
 
 
 D = TypeVar("D", bound="Decoder")
@@ -93,6 +97,10 @@ class Worked:
         self.outcome = outcome
 
 
+class _Resume:
+    """From the actor itself: take more of the events that waited for work."""
+
+
 class Ended(Exception):
     """The connection has ended, and with it what its work is for."""
 
@@ -100,6 +108,7 @@ class Ended(Exception):
 class OneChannelConnection(ConnectionActor, Generic[T]):
     """See the module; T is what its client's publishes are answered with."""
 
+    events_at_once = 16
     finishes_work = False
     """Work is finished, too, when nothing waits behind it and the client has left."""
 
@@ -114,6 +123,8 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
         self._issued = 0
         """The confirm number of the last message."""
         self._is_returned = False
+        self._offered_bytes = 0
+        self._delivery_pacer = Pacer()
 
     # What a protocol says
 
@@ -145,12 +156,46 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
             case Worked():
                 self._rests_on_disk = True
                 self._worked(message.outcome)
+            case _Resume():
+                self._take_waiting()
+            case Deliver():
+                self._deliver_in_slices(message)
             case HungUp() if self._is_working and (self._waiting or self.finishes_work):
                 # Many leave right behind what they say last, which still counts.
                 self._wait(message)
                 self._close_soon()
             case _:
                 super().receive(message)
+
+    def weigh(self, events: list[Event], size_bytes: int) -> int:
+        """See `ConnectionActor`."""
+        return sum(map(self._kept_bytes, events))
+
+    def _deliver_in_slices(self, message: Deliver) -> None:
+        """Write deliveries. What it costs to convert them is up to their publisher."""
+        rest: Deliver | None = message
+        while rest is not None:
+            is_over = is_slice_over()
+            part, rest, size_bytes = _split(rest)
+            if (is_over and size_bytes >= CONVERTED_BYTES // 8) or self._delivery_pacer.must_wait(
+                size_bytes
+            ):
+                for one in filter(None, (rest, part)):
+                    self.ref.put_back(one)
+                raise EndSlice(partial(self._delivery_pacer.wait, size_bytes))
+            channel = self._channels.get(CHANNEL)
+            with self._delivery_pacer.timing(size_bytes):
+                if channel is not None and channel.consuming.deliver(part):
+                    self._offered[CHANNEL] = self._touched[CHANNEL] = channel
+                    self._offered_bytes += size_bytes
+                    if self._offered_bytes >= CONVERTED_BYTES:
+                        self._take_offered()
+        if len(message.sequences) >= MANY or self._written_bytes >= BATCH_BYTES_MAX or is_over:
+            raise EndBatch
+
+    def _take_offered(self) -> None:
+        self._offered_bytes = 0
+        super()._take_offered()
 
     @property
     def channel(self) -> Channel:
@@ -205,7 +250,7 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
 
     def _wait(self, event: object) -> None:
         self._waiting.append(event)
-        self.flow.published(self._kept_bytes(event))
+        self.flow.enqueue(self._kept_bytes(event))
 
     def work(self, work: Coroutine[object, object, Then], *, size_bytes: int = 0) -> None:
         """Do something beside this actor; what the client says waits until it is done.
@@ -213,7 +258,7 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
         size_bytes: what is kept for it.
         """
         self._is_working, self._worked_bytes = True, size_bytes
-        self.flow.published(size_bytes)
+        self.flow.enqueue(size_bytes)
         self.beside(self._work(work))
 
     async def _work(self, work: Coroutine[object, object, Then]) -> None:
@@ -230,7 +275,7 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
 
     def _worked(self, outcome: Then | ProtocolError) -> None:
         self._is_working = False
-        self.flow.taken(self._worked_bytes)
+        self.flow.dequeue(self._worked_bytes)
         if self._is_over or not self._is_open:
             return
         self._touched[CHANNEL] = self.channel
@@ -238,10 +283,20 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
             self._refused(outcome)
         else:
             outcome()
+        self._take_waiting()
+
+    def _take_waiting(self) -> None:
+        is_first = True
         while self._waiting and not self._is_working and self._is_open:
+            if self._event_pacer.must_wait(EVENT_BYTES) or (is_slice_over() and not is_first):
+                self.ref.put_back(_Resume())
+                raise EndSlice(partial(self._event_pacer.wait, EVENT_BYTES))
+            is_first = False
+            self._touched[CHANNEL] = self.channel
             event = self._waiting.popleft()
-            self.flow.taken(self._kept_bytes(event))
-            self._take(event)
+            self.flow.dequeue(self._kept_bytes(event))
+            with self._event_pacer.timing(EVENT_BYTES):
+                self._take(event)
 
     def make_ready(self) -> None:
         """Let the messages of new consumers flow: what must be said before them is said."""
@@ -255,7 +310,7 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
         self._fail(error)
 
     def _release(self) -> None:
-        self.flow.taken(sum(map(self._kept_bytes, self._waiting)))
+        self.flow.dequeue(sum(map(self._kept_bytes, self._waiting)))
         self._waiting.clear()
         super()._release()
 
@@ -268,5 +323,13 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
             "missed heartbeats from client: closing its connection",
             extra={"connection": self.session.name},
         )
-        self._sending.give_up()
-        tell(self.ref, HungUp())
+        self._give_up_client()
+
+
+def _split(message: Deliver) -> tuple[Deliver, Deliver | None, int]:
+    """Return the part of `message` that is converted first, the rest, and the part's size."""
+    size_bytes = 0
+    for count, size_bytes in enumerate(accumulate(map(len, message.records)), 1):
+        if size_bytes >= CONVERTED_BYTES and count < len(message.records):
+            return message.part(0, count), message.part(count), size_bytes
+    return message, None, size_bytes

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from leveret.actors import Actor, ActorStopped, Ref, supervise, tell, this_turn
+from leveret.actors import Actor, ActorStopped, Pacer, Ref, supervise, tell, this_turn
 
 from .conversation import Conversation
 from .messages import Broken, HungUp, Received
@@ -29,11 +30,18 @@ log = logging.getLogger(__name__)
 CHUNK_BYTES: Final = 64 * 1024
 """What one receive may take: large, since each costs a system call and a turn of the loop."""
 
+SMALL_CHUNK_BYTES: Final = 8 * 1024
+"""A client whose input is expensive gets smaller chunks, down to this size."""
+
 LARGE_CHUNK_BYTES: Final = 256 * 1024
 EVENTS_MAX: Final = 512
 """A client that fills its chunks with few messages gets large chunks, so that more of its messages
 share a log entry. With many small messages, a large chunk would delay the other clients. If its
 consumers are behind, a large chunk would let them fall further behind."""
+
+PACED_BYTES_MIN: Final = 2_048
+PACED_BYTES_MAX: Final = 128 * 1024
+"""Smaller reads are cheap whatever they contain. Of a large frame, only so much is decoded."""
 
 CONNECTION_MAILBOX_MAX: Final = 1 << 22
 """Messages that wait for a client that does not read. Far above what its consumers' windows let
@@ -80,7 +88,9 @@ async def serve(
                     async with trio.open_nursery() as reader:
                         # In a task of its own: all that is between a task's first call and its
                         # wait is gone through each time that it goes on.
-                        reader.start_soon(read, stream, protocol, ref, flow, dialect.read_bytes_max)
+                        reader.start_soon(
+                            read, stream, protocol, ref, flow, actor.weigh, dialect.read_bytes_max
+                        )
                 finally:
                     tell(ref, HungUp())
             await ref.stopped()
@@ -93,10 +103,18 @@ async def serve(
 
 
 async def read(
-    stream: ClientStream, protocol: Codec, ref: Ref[object], flow: Flow, bytes_max: int = 0
+    stream: ClientStream,
+    protocol: Codec,
+    ref: Ref[object],
+    flow: Flow,
+    weigh: Callable[[list[Event], int], int],
+    bytes_max: int = 0,
 ) -> None:
-    """Pass on what comes, as fast as the broker takes it, until the end."""
-    turn = this_turn()
+    """Pass on what comes, as fast as the broker takes it, until the end.
+
+    weigh: see `ConnectionActor.weigh`.
+    """
+    turn, pacer, unpaced = this_turn(), Pacer(), nullcontext()
     size_bytes = 0  # since the last events: it may be all of one message
     chunk_bytes = CHUNK_BYTES
     try:
@@ -107,22 +125,29 @@ async def read(
             flow.silent_beats = 0
             size_bytes += len(data)
             flow.received_bytes += len(data)
-            events = protocol.receive_data(data)
+            paced_bytes = len(data) + min(flow.unfinished_bytes, PACED_BYTES_MAX)
+            with unpaced if paced_bytes < PACED_BYTES_MIN else await pacer.admit(paced_bytes):
+                events = protocol.receive_data(data)
+                if events:
+                    received = Received(events)
+                    with turn:
+                        ref.tell(received)
+                    if not received.is_taken:
+                        received.queued_bytes = weigh(received.events, size_bytes)
+                        flow.enqueue(received.queued_bytes)
+                    size_bytes = 0
             if bytes_max:
                 # A large buffer costs time even if little arrives, so its size follows the traffic.
                 chunk_bytes = min(max(4 * len(data), CHUNK_BYTES), bytes_max)
+            elif chunk_bytes < CHUNK_BYTES:
+                chunk_bytes = CHUNK_BYTES
             elif len(data) >= CHUNK_BYTES:
                 is_dense = len(events) * LARGE_CHUNK_BYTES > EVENTS_MAX * len(data)
                 chunk_bytes = CHUNK_BYTES if is_dense or not events else LARGE_CHUNK_BYTES
-            if events:
-                received = Received(events, size_bytes)
-                with turn:
-                    ref.tell(received)
-                if not received.is_taken:
-                    received.is_counted = True
-                    flow.published(size_bytes)
-                    await ref.room()
-                size_bytes = 0
+            if paced_bytes >= PACED_BYTES_MIN:
+                chunk_bytes = min(chunk_bytes, max(pacer.affordable_bytes, SMALL_CHUNK_BYTES))
+            if events and not received.is_taken:
+                await ref.room()
             unfinished_bytes = protocol.unfinished_bytes
             if unfinished_bytes != flow.unfinished_bytes:
                 flow.assembles(unfinished_bytes)

@@ -1,8 +1,11 @@
 """The bytes that all clients of a node together may have under way.
 
 Each connection has a limit of its own, which ten thousand connections would multiply.  Counted
-here is what was read of publishers and is not with the queues yet: octets on their way to the
-connection's actor, messages behind an operation, and messages on their way to a disk.
+here is what was read of publishers and is not with the queues yet: messages behind an operation,
+and messages on their way to a disk.
+
+Input that waits for its own connection counts apart. A client that doesn't read can leave it there
+forever, so it holds up only the clients that have such input.
 
 Messages that are not whole yet count apart, by what has arrived of them: else a few clients that
 do not finish theirs would hold up all others.  Where these have too much, one of them at a time is
@@ -27,10 +30,14 @@ class Budget:
         self.used_bytes = 0
         self.held_bytes = 0
         """In transactions, besides: whoever waits for a commit must be read on."""
+        self.queued_bytes = 0
+        """Of input that waits for its own connection, besides."""
         self.unfinished_bytes = 0
         """In messages that are not whole yet, besides, too."""
         self.is_spent = False
         """Publishers wait."""
+        self.is_memory_low = False
+        """A memory alarm is on."""
         self._room = trio.Event()
         self._room.set()
         self._turn: object | None = None

@@ -28,7 +28,7 @@ from .front import Front
 from .intake import Intake
 from .leader.handover import hand_over
 from .leader.lead import Lead
-from .leader.stream_lead import StreamLead
+from .leader.stream_lead import StreamLead, Unfinished
 from .messages import (
     Adjust,
     Annotate,
@@ -438,7 +438,10 @@ class QueueActor(Actor[QueueMessage]):
         elif lead is None:
             action.fail(NotLeading())
         elif isinstance(lead, StreamLead):
-            action.carry_out_on_stream(lead)
+            try:
+                action.carry_out_on_stream(lead)
+            except Unfinished as unfinished:
+                lead.retry(action, unfinished.cursor)
         else:
             action.carry_out(lead)
 

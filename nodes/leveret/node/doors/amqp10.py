@@ -14,13 +14,14 @@ from urllib.parse import parse_qsl
 
 import trio
 
+from leveret.actors import paced
 from leveret.amqp import spec
 from leveret.amqp.errors import AmqpError
 from leveret.amqp10.addresses import escape, unescape
 from leveret.amqp10.errors import Failure, failure_of
 from leveret.amqp10.management import Request, Response
 from leveret.amqp10.tables import OMITTED, from_table, to_table
-from leveret.amqp10.values import Array, UInt, ULong
+from leveret.amqp10.values import Array, Encoded, UInt, ULong, encode
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.operations import asking, bindings, exchanges, naming, queues
 from leveret.broker.queues.messages import QueueFailed
@@ -103,7 +104,7 @@ class _Call:
                 await self._bind(body)
             case "GET", ["bindings"]:
                 found = await self._find_bindings(dict(parse_qsl(query, keep_blank_values=True)))
-                return Response(200, [_binding(one) for one in found])
+                return Response(200, [Encoded(encode(_binding(one))) async for one in paced(found)])
             case "DELETE", ["bindings", location]:
                 await self._unbind(location)
             case _:
@@ -205,7 +206,7 @@ class _Call:
     async def _unbind(self, location: str) -> None:
         parts = (part.partition("=") for part in location.split(";"))
         given = {name: unescape(text) for name, _, text in parts}
-        for one in await self._find_bindings(given):
+        async for one in paced(await self._find_bindings(given)):
             if _digest(one) != given.get("args", ""):
                 continue
             common: dict[str, Any] = {
@@ -229,7 +230,8 @@ def _fields(body: object, kinds: Mapping[str, type]) -> dict[str, Any]:
         if kind is None or not isinstance(value, kind):
             raise ControlError(
                 "malformed",
-                f"the property {name!r} is unknown, or its value {value!r} has the wrong type",
+                f"the property {name!r:.300} is unknown, or its value {value!r:.300} has the "
+                "wrong type",
             )
     return {str(name): to_table(value) for name, value in body.items()}
 

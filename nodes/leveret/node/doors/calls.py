@@ -13,6 +13,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from leveret.actors import Pacer, paced
 from leveret.node.operations.controls import Asker, ControlError, Controls, ErrorKind, encode
 from leveret.node.operations.operation import Operation
 from leveret.node.operations.parts import NodeParts
@@ -23,6 +24,11 @@ T = TypeVar("T")
 
 BODY_BYTES_MAX: Final = 20_000_000
 """As in RabbitMQ; it is held in memory."""
+FIELDS_BYTES_MAX: Final = 1 << 20
+"""Of a body that is no message and no file: names, patterns and arguments are parsed further."""
+VALUES_MAX: Final = 50_000
+"""Values in a JSON body. Each takes up to 100 bytes of memory, and can be written in two."""
+SCANNED_BYTES: Final = 256 << 10
 
 
 EMPTY: Final[dict[str, Any]] = {}
@@ -120,19 +126,21 @@ class Call:
         except msgspec.ValidationError as error:
             raise bad_request(str(error)) from None
 
-    async def json(self) -> object:
+    async def json(self, size_max: int = FIELDS_BYTES_MAX) -> object:
         """Return the body as it is; an empty one is `{}`.
 
         Raises:
             CallError: it is too long, or is not JSON.
         """
-        octets = (await read_body(self.request)).removeprefix(codecs.BOM_UTF8)
+        octets = (await read_body(self.request, size_max)).removeprefix(codecs.BOM_UTF8)
+        await check_values(octets)
         try:
-            return msgspec.json.decode(octets or b"{}")
+            with await Pacer().admit(len(octets)):
+                return msgspec.json.decode(octets or b"{}")
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise bad_request("not_json") from None
 
-    async def body(self, kind: type[T]) -> T:
+    async def body(self, kind: type[T], size_max: int = FIELDS_BYTES_MAX) -> T:
         """Return the body, as JSON of this kind; an empty one is `{}`.
 
         Numbers and truths may be quoted, as they are where people fill in forms.
@@ -140,7 +148,7 @@ class Call:
         Raises:
             CallError: it is too long, or is not that.
         """
-        fields = await self.json()
+        fields = await self.json(size_max)
         if isinstance(fields, dict):
             # In Erlang an empty table is an empty list, and some tools write it so.
             fields = {
@@ -178,6 +186,27 @@ async def read_body(request: Request, size_max: int = BODY_BYTES_MAX) -> bytes:
                 reason = f"the body of a request can have at most {size_max} bytes"
                 raise CallError(413, "payload_too_large", reason)
     return bytes(octets)
+
+
+async def check_values(text: bytes, values_max: int = VALUES_MAX) -> None:
+    """Count the values in JSON without decoding them.
+
+    Raises:
+        CallError: they are too many.
+    """
+    if len(text) <= values_max:
+        return
+    count, is_in_string, rest = 0, False, b""
+    async for start in paced(range(0, len(text), SCANNED_BYTES)):
+        part = (rest + text[start : start + SCANNED_BYTES]).replace(b"\\\\", b"")
+        rest = b"\\" if part.endswith(b"\\") else b""
+        pieces = part.replace(b'\\"', b"").split(b'"')
+        outside = b"".join(pieces[is_in_string::2])
+        is_in_string ^= len(pieces) % 2 == 0
+        count += sum(map(outside.count, b",[{"))
+        if count > values_max:
+            reason = f"the JSON in this request can have at most {values_max} values"
+            raise CallError(413, "payload_too_large", reason)
 
 
 def answer_json(

@@ -18,7 +18,7 @@ from leveret.node.operations.registry import OPERATIONS
 from leveret.node.operations.replies import Listed
 from leveret.node.operations.rights import Tag, check_tag
 
-from .calls import Call
+from .calls import BODY_BYTES_MAX, FIELDS_BYTES_MAX, Call
 from .lists import Rows, one_of
 
 Handler = Callable[..., Awaitable[object]]
@@ -40,26 +40,46 @@ class Route:
     """
 
     def __init__(
-        self, places: tuple[str, ...], run: Handler, about: str, *, is_open: bool = False
+        self,
+        places: tuple[str, ...],
+        run: Handler,
+        about: str,
+        *,
+        is_open: bool = False,
+        body_bytes_max: int = FIELDS_BYTES_MAX,
     ) -> None:
         """about: what the reference says of it. is_open: it takes calls without a login."""
         self.places = places
         self.is_open = is_open
         self.run = run
+        self._body_bytes_max = body_bytes_max
         self._about = about
         self._has_body = places[0].startswith(("POST", "PUT"))
 
     async def answer(self, call: Call) -> object:
         """Answer a call."""
+        self.check(call)
         arguments = {name: call.path[name] for name in self.parameters.keys() & call.path.keys()}
         if self._form.__struct_fields__:
-            told = await call.body(self._form) if self._has_body else call.asked(self._form)
+            told = (
+                await call.body(self._form, self.body_bytes_max)
+                if self._has_body
+                else call.asked(self._form)
+            )
             arguments |= msgspec.structs.asdict(told)
         reply = await self.run(call, **arguments)
         if isinstance(reply, Outcome):
             is_new = reply.outcome == "created" or isinstance(reply, New)
             return Response(status_code=201 if is_new else 204)
         return reply
+
+    def check(self, call: Call) -> None:
+        """Refuse a caller who lacks a tag, before the body is read."""
+
+    @property
+    def body_bytes_max(self) -> int:
+        """The largest body that it takes."""
+        return self._body_bytes_max
 
     @property
     def text(self) -> str:
@@ -87,9 +107,13 @@ class Route:
         return msgspec.defstruct("Arguments", fields, kw_only=True, rename=NAMES)
 
 
-def route(*places: str, is_open: bool = False) -> Callable[[Handler], Route]:
+def route(
+    *places: str, is_open: bool = False, body_bytes_max: int = FIELDS_BYTES_MAX
+) -> Callable[[Handler], Route]:
     """Have a function serve these places; its docstring goes into the reference."""
-    return lambda run: Route(places, run, inspect.getdoc(run) or "", is_open=is_open)
+    return lambda run: Route(
+        places, run, inspect.getdoc(run) or "", is_open=is_open, body_bytes_max=body_bytes_max
+    )
 
 
 class _Built(Route):
@@ -104,9 +128,20 @@ class _Built(Route):
         self._row = set(IN_BRACES.findall(path)) - operation.parameters.keys()
         """By what one row of a list is chosen."""
 
-    async def _do(self, call: Call, **arguments: object) -> object:
+    def check(self, call: Call) -> None:
+        """See `Route`."""
         for tag in self._tags:
             check_tag(call.asker, cast("Tag", tag))
+        if self._operation.right is not None:
+            self._operation.right.check_tag(call.asker)
+
+    @property
+    def body_bytes_max(self) -> int:
+        """See `Route`. An argument that is any JSON becomes part of a message."""
+        has_json = any(one.annotation is Json for one in self._operation.parameters.values())
+        return BODY_BYTES_MAX if has_json else FIELDS_BYTES_MAX
+
+    async def _do(self, call: Call, **arguments: object) -> object:
         for name, value in arguments.items():
             if self._operation.parameters[name].annotation in _AS_JSON and value is not None:
                 arguments[name] = msgspec.json.encode(value).decode()

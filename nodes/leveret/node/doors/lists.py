@@ -9,6 +9,7 @@ import msgspec
 import trio
 from starlette.responses import Response
 
+from leveret.actors import paced
 from leveret.broker.patterns import Pattern
 from leveret.node.operations.controls import encode
 from leveret.node.operations.long_lists import ROWS_AT_ONCE
@@ -21,6 +22,9 @@ R = TypeVar("R")
 
 PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 500
+COLUMNS_MAX: Final = 200
+"""Names in `columns`: each is looked up in each row."""
+DEPTH_MAX: Final = 8
 
 
 def name_of(row: Any) -> str:  # noqa: ANN401 - whatever is listed
@@ -65,15 +69,16 @@ async def answer_rows(query: Mapping[str, str], listed: Rows[Any]) -> Response:
     Raises:
         CallError: the page is none, or another part of the query cannot be used.
     """
-    rows, total = _named(query, listed), len(listed.rows)
+    columns = _columns(query)
+    rows, total = await _named(query, listed), len(listed.rows)
     is_reversed, field = query.get("sort_reverse") == "true", query.get("sort")
     if field and not listed.is_sorted:
         rows = [row async for part in _parts(listed, rows) for row in part]
-        rows.sort(key=lambda one: _order(_part(one, field)), reverse=is_reversed)
+        path = _path(field)
+        rows.sort(key=lambda one: _order(_part(one, path)), reverse=is_reversed)
         listed = Rows(rows, lambda row: row)
     elif is_reversed and not listed.is_sorted:
         rows = rows[::-1]
-    columns = _columns(query)
     if "page" in query:
         page = _page(query, rows, total=total)
         items = await listed.shown(page["items"])
@@ -123,7 +128,7 @@ def _page(query: Mapping[str, str], found: Sequence[object], *, total: int) -> S
     }
 
 
-def _named(query: Mapping[str, str], listed: Rows[R]) -> Sequence[R]:
+async def _named(query: Mapping[str, str], listed: Rows[R]) -> Sequence[R]:
     """Return the rows whose names are as the caller wants them.
 
     Raises:
@@ -141,7 +146,7 @@ def _named(query: Mapping[str, str], listed: Rows[R]) -> Sequence[R]:
         raise bad_request(
             f"the name filter {wanted!r} is not a regular expression: {error.args[0]}"
         ) from None
-    return [row for row in listed.rows if pattern.is_in(listed.name_of(row))]
+    return [row async for row in paced(listed.rows) if pattern.is_in(listed.name_of(row))]
 
 
 def _number(query: Mapping[str, str], name: str, default: int) -> int:
@@ -152,10 +157,15 @@ def _number(query: Mapping[str, str], name: str, default: int) -> int:
         raise bad_request(f"{name} must be a number, not {text!r}") from None
 
 
-def _part(shown: Shown, field: str) -> object:
-    """Return a field, or with dots a field of a field; None if there is none."""
+def _path(field: str) -> list[str]:
+    """Return the names in `field`, which has dots for a field of a field."""
+    return field.split(".", DEPTH_MAX)
+
+
+def _part(shown: Shown, path: Sequence[str]) -> object:
+    """Return the field at `path`; None if there is none."""
     found: object = shown
-    for name in field.split("."):
+    for name in path:
         found = found.get(name) if isinstance(found, dict) else None
     return found
 
@@ -188,7 +198,10 @@ def chosen(query: Mapping[str, str], shown: Shown) -> Shown:
 
 
 def _columns(query: Mapping[str, str]) -> list[str]:
-    return [column for column in query.get("columns", "").split(",") if column]
+    text = query.get("columns", "")
+    if text.count(",") + text.count(".") >= COLUMNS_MAX:
+        raise bad_request(f"columns may contain at most {COLUMNS_MAX} names")
+    return [column for column in text.split(",") if column]
 
 
 def _picked(shown: Shown, columns: Sequence[str]) -> Shown:
@@ -201,7 +214,8 @@ def _picked(shown: Shown, columns: Sequence[str]) -> Shown:
         for parent in parents:
             inner = source.get(parent)
             source = inner if isinstance(inner, dict) else {}
-            place = place.setdefault(parent, {})
+            known = place.setdefault(parent, {})
+            place = known if isinstance(known, dict) else {}
         if source.get(name) is not None:  # at null in a column rabbitmqadmin fails
             place[name] = source[name]
     return picked

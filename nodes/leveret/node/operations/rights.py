@@ -68,6 +68,10 @@ class Right:
 
     def check(self, parts: NodeParts, asker: Asker, arguments: Any) -> None:  # noqa: ANN401 - each its own
         """Accept or refuse a request; raises ControlError."""
+        self.check_tag(asker)
+
+    def check_tag(self, asker: Asker) -> None:
+        """Do the part of `check` that needs no arguments."""
         check_tag(asker, self._tag)
 
     def seen(self, parts: NodeParts, asker: Asker, answer: object) -> object:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from leveret.amqp.delivery import Record
+from leveret.broker.queues.leader.unpacking import Cursor
 
 from .action import LeadAction
 
@@ -56,6 +57,7 @@ class Peek(LeadAction["list[Peeked]"]):
         self._count = min(count, PEEK_MAX)
         self._body_bytes = body_bytes
         self._only_delayed = only_delayed
+        self._cursor = Cursor()
 
     def carry_out(self, lead: Lead) -> None:
         """Answer at once."""
@@ -77,7 +79,7 @@ class Peek(LeadAction["list[Peeked]"]):
         if self._only_delayed:
             self.reply([])
             return
-        records = lead.records_from(self._offset)
+        records = lead.records_from(self._offset, self._cursor)
         self._answer(
             described(self._offset + at, sequence, "ready", Record(record), self._body_bytes)
             for at, (sequence, record) in zip(range(self._count), records, strict=False)

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from leveret.amqp.delivery import Record
 from leveret.broker.queues.leader.lead import Lead
 from leveret.broker.queues.leader.stream_lead import StreamLead
+from leveret.broker.queues.leader.unpacking import Cursor
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.consensus.entries import stamp_of
 
@@ -58,6 +59,7 @@ class Search(LeadAction[Turn]):
         self._count = count
         self._body_bytes = body_bytes
         self._is_replicated = is_replicated
+        self._cursor = Cursor()
 
     def carry_out(self, lead: Lead) -> None:
         """Answer at once."""
@@ -89,7 +91,7 @@ class Search(LeadAction[Turn]):
 
         messages = (
             (sequence, record, None if arrivals is None else arrivals.over_ms(sequence) - 1000)
-            for sequence, record in lead.records_from(max(self._after + 1 - first, 0))
+            for sequence, record in lead.records_from(max(self._after + 1 - first, 0), self._cursor)
         )
         self._search(state, messages, show)
 

@@ -1,7 +1,8 @@
 """What consumers of a stream want of it: the messages of some filter values.
 
-The values are in a message's header `x-stream-filter-value`, a text or a list of texts. RabbitMQ
-leaves out whole chunks, and its clients what else came; here a consumer gets just what it wants.
+The values are in a message's header `x-stream-filter-value`, a text or a list of texts. An empty
+text counts as no value. RabbitMQ leaves out whole chunks, and its clients what else came; here a
+consumer gets just what it wants.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ VALUE_HEADER: Final = "x-stream-filter-value"
 _OCTETS: Final = VALUE_HEADER.encode()
 KEPT_MAX: Final = 4_096
 """Messages whose values are remembered: consumers that are up to date ask for the same ones."""
+KEPT_CHARACTERS_MAX: Final = 256
+"""Of the values of one message; longer ones are read anew each time."""
 
 
 class FilterValues:
@@ -38,12 +41,20 @@ class FilterValues:
             if self._entry[0] != location.entry:
                 self._entry = location.entry, self._log.read(location.entry)
             octets = self._entry[1][location.offset : location.offset + location.size]
-            values = self._known[sequence] = values_of(octets)
+            values = values_of(octets)
+            if len(values) <= 4 and sum(map(len, values)) <= KEPT_CHARACTERS_MAX:
+                self._known[sequence] = values
             if len(self._known) > KEPT_MAX:
                 self._known.popitem(last=False)
         if not values:
             return wanted[1]
-        return any(map(wanted[0].__contains__, values))
+        if len(values) > 1:
+            return not set(values).isdisjoint(wanted[0])
+        return values[0] in wanted[0]
+
+    def forget(self) -> None:
+        """Free the entry that was read last."""
+        self._entry = -1, memoryview(b"")
 
 
 def values_of(octets: memoryview) -> tuple[str, ...]:
@@ -56,4 +67,4 @@ def values_of(octets: memoryview) -> tuple[str, ...]:
     except AmqpError:
         return ()
     values = value if isinstance(value, list) else [value]
-    return tuple(one for one in values if isinstance(one, str))
+    return tuple(one for one in values if one and isinstance(one, str))

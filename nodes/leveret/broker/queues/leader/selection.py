@@ -17,12 +17,20 @@ if TYPE_CHECKING:
 
 SEARCH_BYTES: Final = 128 << 10
 """How much all selections of a queue test before other actors get a turn: about 3 ms of work."""
+ROUND_BYTES_MAX: Final = 8 * SEARCH_BYTES
+"""Each selection tests at least one message, however large, until a round has cost so much."""
 MESSAGE_BYTES: Final = 1_024
 """What a message counts in addition to its size."""
 SELECTOR_BYTES: Final = 256
 """A message counts once more for each such part of the selector, since long ones are slow."""
 BOOKMARKS_MAX: Final = 64
 """Selectors without a consumer whose position is remembered."""
+
+
+class _Round:
+    """What the selections of a queue have tested since other actors had a turn."""
+
+    spent = 0
 
 
 class Selection:
@@ -44,6 +52,7 @@ class Selection:
         self._order: list[tuple[int, int]] = []
         """A heap of matches by rank. It contains all that are ready, and some that aren't."""
         self.consumers = 0
+        self.round = _Round()
         self.budget = 0
         """How many bytes it may still test in this round."""
         self.is_searching = False
@@ -90,10 +99,11 @@ class Selection:
         weight = 1 + len(self.source) // SELECTOR_BYTES
         last, entry = -1, memoryview(b"")
         for sequence, (index, offset, size) in state.live_from(self._position):
-            if self.budget <= 0:
-                self._position = sequence
+            if self.budget <= 0 or self.round.spent >= ROUND_BYTES_MAX:
+                self._position, self.budget = sequence, 0
                 return
             self.budget -= weight * (size + MESSAGE_BYTES)
+            self.round.spent += weight * (size + MESSAGE_BYTES)
             if index != last:
                 last, entry = index, self._read(index)
             if self._wants(entry[offset : offset + size]):
@@ -130,7 +140,9 @@ class Selections(dict[bytes, Selection]):
 
     def begin_round(self) -> None:
         """Give each selection its share of the budget."""
+        shared = _Round()
         for selection in self.values():
+            selection.round = shared
             selection.budget = SEARCH_BYTES // len(self) + 1
             selection.is_searching = False
 

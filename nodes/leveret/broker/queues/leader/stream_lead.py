@@ -14,8 +14,9 @@ Clients count from 0 (offsets), the log from 1 (sequences).
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
+from leveret.actors import is_slice_over, tell
 from leveret.broker.queues import protocol
 from leveret.broker.queues.messages import Wake
 from leveret.broker.queues.replicated import machine
@@ -26,7 +27,7 @@ from .chores import AlarmClock
 from .consumer import WINDOW_BYTES, Consumer, Delivery
 from .filters import FilterValues
 from .outlet import Outlet, read_records
-from .unpacking import Unpacking
+from .unpacking import STEP_BYTES, Cursor, Unpacking
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -43,8 +44,11 @@ if TYPE_CHECKING:
 LOOKED_AT_MAX: Final = 1_000
 """Messages at which a turn looks for a consumer with a filter; others wait meanwhile."""
 
-UNPACKED_BYTES_MAX: Final = 8 << 20
-"""Bytes of chunks that a turn unpacks; after that, each reader gets only one more message."""
+UNPACKED_BYTES_MAX: Final = 4 << 20
+"""Bytes of chunks that a turn unpacks; after that, each reader gets only one more step."""
+
+TIMED_BYTES_MIN: Final = 16 << 10
+"""A turn that has unpacked so much also ends when its slice of time is over."""
 
 ROUND: Final = 4_000
 """Messages, and KiB of them, that a turn hands out to all readers; others wait meanwhile."""
@@ -53,10 +57,18 @@ RETENTION_STEP: Final = 20_000
 """Messages or chunks that one command ends at most, so that it doesn't hold up the node."""
 
 
+class Unfinished(Exception):
+    """The first message isn't unpacked yet, so the operator's request has to be tried again."""
+
+    def __init__(self, cursor: Cursor) -> None:
+        super().__init__()
+        self.cursor = cursor
+
+
 class Reader(Consumer):
     """A consumer of the stream."""
 
-    __slots__ = ("position", "wanted")
+    __slots__ = ("cursor", "is_deferred", "position", "wanted")
 
     def __init__(
         self,
@@ -74,6 +86,9 @@ class Reader(Consumer):
         """The message that it gets next, or the first one that there is behind that."""
         self.wanted = wanted
         """Which messages it gets; None: all."""
+        self.cursor = Cursor()
+        self.is_deferred = False
+        """Its messages are expensive to find, and it waits for its next slice."""
 
 
 class StreamLead:
@@ -120,16 +135,38 @@ class StreamLead:
         """Have the log apply `command`."""
         self._log.submit(command, done)
 
-    def records_from(self, position: int) -> Iterator[tuple[int, memoryview]]:
-        """Yield sequence numbers and stored messages; the oldest message has `position` 0."""
-        state, passed = self.state, 0
-        for sequence, location in self._messages.messages_from(state, state.first + position):
-            if location is not None:
-                yield sequence, read_record(self._messages, location)
-            else:
-                passed += 1
-            if passed == LOOKED_AT_MAX or self._messages.unpacked_bytes > UNPACKED_BYTES_MAX:
-                return
+    def records_from(self, position: int, cursor: Cursor) -> Iterator[tuple[int, memoryview]]:
+        """Yield sequence numbers and stored messages; the oldest message has `position` 0.
+
+        It may stop early, but not before the first message.
+
+        Raises:
+            Unfinished: `retry` the request, with the same cursor.
+        """
+        state, passed, has_yielded = self.state, 0, False
+        if state.stream is not None and cursor.pacer.must_wait(STEP_BYTES):
+            raise Unfinished(cursor)
+        start = max(state.first + position, cursor.sequence)
+        with cursor.pacer.timing(STEP_BYTES):
+            for sequence, location in self._messages.messages_from(state, start, cursor):
+                if location is not None:
+                    has_yielded = True
+                    yield sequence, read_record(self._messages, location)
+                else:
+                    passed += 1
+                if passed == LOOKED_AT_MAX or self._has_unpacked_enough(16 * STEP_BYTES):
+                    if has_yielded:
+                        return
+                    raise Unfinished(cursor)
+
+    def retry(self, request: object, cursor: Cursor) -> None:
+        """Send an operator's request to the queue again, once others have had their turn."""
+        resume = partial(tell, cast("Ref[Any]", self._ref), request)
+        cursor.pacer.defer(STEP_BYTES, resume, cursor.since_s)
+
+    def _has_unpacked_enough(self, timed_bytes_min: int) -> bool:
+        size_bytes = self._messages.unpacked_bytes
+        return size_bytes > UNPACKED_BYTES_MAX or (size_bytes > timed_bytes_min and is_slice_over())
 
     @property
     def is_current(self) -> bool:
@@ -159,6 +196,7 @@ class StreamLead:
         if not state.is_paused:
             self._deliver(state)
         self._messages.forget()
+        self._values.forget()
         self._retain(state)
 
     def _deliver(self, state: QueueState) -> None:
@@ -259,32 +297,50 @@ class StreamLead:
     def _next_of(self, reader: Reader, state: QueueState) -> list[Delivery]:
         """Take for `reader` what it has room for."""
         room = reader.room()
+        if room <= 0 or reader.position >= state.next or reader.is_deferred:
+            return []
+        if state.stream is None and reader.wanted is None:
+            return self._take(reader, state, room)
+        if reader.cursor.pacer.must_wait(STEP_BYTES):
+            self._defer(reader)
+            return []
+        with reader.cursor.pacer.timing(STEP_BYTES):
+            return self._take(reader, state, room)
+
+    def _take(self, reader: Reader, state: QueueState, room: int) -> list[Delivery]:
         deliveries: list[Delivery] = []
-        if room <= 0 or reader.position >= state.next:
-            return deliveries
-        passed = 0
-        for sequence, location in self._messages.messages_from(state, reader.position):
-            if self._messages.unpacked_bytes > UNPACKED_BYTES_MAX and (deliveries or passed):
-                self._ref.tell(Wake())
-                break
+        passed, wanted, messages = 0, reader.wanted, self._messages
+        for sequence, location in messages.messages_from(state, reader.position, reader.cursor):
             reader.position = sequence + 1
             if location is None or (
-                reader.wanted is not None
-                and not self._values.wants(reader.wanted, sequence, location)
+                wanted is not None and not self._values.wants(wanted, sequence, location)
             ):
                 passed += 1
                 if passed == LOOKED_AT_MAX:
                     # Behind what waits for this queue's actor meanwhile.
                     self._ref.tell(Wake())
                     break
-                continue
-            deliveries.append(Delivery(sequence, location, redelivered=False))
-            reader.held[sequence] = 0
-            reader.unwritten += 1
-            reader.unwritten_bytes += location.size
-            if len(deliveries) == room or reader.unwritten_bytes >= WINDOW_BYTES:
+            else:
+                deliveries.append(Delivery(sequence, location, redelivered=False))
+                reader.held[sequence] = 0
+                reader.unwritten += 1
+                reader.unwritten_bytes += location.size
+                if len(deliveries) == room or reader.unwritten_bytes >= WINDOW_BYTES:
+                    break
+            if (wanted is not None and is_slice_over()) or (
+                messages.unpacked_bytes and self._has_unpacked_enough(TIMED_BYTES_MIN)
+            ):
+                self._defer(reader)
                 break
         return deliveries
+
+    def _defer(self, reader: Reader) -> None:
+        def resume() -> None:
+            reader.is_deferred = False
+            tell(self._ref, Wake())
+
+        reader.is_deferred = True
+        reader.cursor.pacer.defer(STEP_BYTES, resume, reader.cursor.since_s)
 
     # Retention
 

@@ -3,21 +3,23 @@
 A message in a chunk has no stored form that consumers of other protocols could be sent. So it is
 converted when a consumer reaches it, and gets a `Location` whose entry is `~sequence`. That is
 less than -1, which stands for no entry. `read` accepts these entries as well as those of the log.
+
+A batch is unpacked step by step, only as far as its reader has come. Nothing unpacked is cached.
 """
 
 from __future__ import annotations
 
 import zlib
-from bisect import bisect_right
-from functools import lru_cache
-from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
+import trio
+
+from leveret.actors import Pacer
 from leveret.broker.queues.replicated.chunks import BATCH, IS_BATCH, SIZE, StoredChunk, entries_in
 from leveret.broker.queues.replicated.state import Location
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.broker.queues.seams import QueueLog
@@ -27,52 +29,81 @@ if TYPE_CHECKING:
 
 UNCOMPRESSED_BYTES_MAX: Final = 64 << 20
 """Of one batch."""
+STEP_BYTES: Final = 64 << 10
+"""What one step unpacks."""
 _PLAIN: Final = IS_BATCH
 _GZIP: Final = IS_BATCH + 16
 
 
-class _OpenChunk:
-    """A chunk whose entries were located."""
-
-    def __init__(self, chunk: StoredChunk, log_entry: memoryview) -> None:
-        self.data = log_entry[chunk.offset : chunk.offset + chunk.size]
-        self.entries = list(entries_in(self.data))
-        self.firsts = list(accumulate((one[2] for one in self.entries), initial=chunk.first))
-        self.values = chunk.values(log_entry)
-        self._batch: tuple[int, Sequence[bytes]] = (-1, ())
-
-    def messages(self, place: int) -> tuple[Sequence[bytes], int]:
-        """Return the messages of an entry that can be read, and the bytes that were unpacked."""
-        start, end, _ = self.entries[place]
-        if not self.data[start] & IS_BATCH:
-            return (bytes(self.data[start + SIZE.size : end]),), end - start
-        if self._batch[0] == place:
-            return self._batch[1], 0
-        self._batch = place, unpack_batch(self.data[start:end])
-        return self._batch[1], BATCH.unpack_from(self.data, start)[2]
+class Unreadable(Exception):
+    """The rest of a batch is damaged, or has a compression other than gzip."""
 
 
-def unpack_batch(entry: memoryview) -> list[bytes]:
-    """Return the messages of a batch; none if it has a compression other than gzip."""
-    kind, count, size, _ = BATCH.unpack_from(entry)
-    data = bytes(entry[BATCH.size :])
-    if kind & 0xF0 == _GZIP:
+class Batch:
+    """Reads the messages of one batch in order."""
+
+    def __init__(self, entry: memoryview) -> None:
+        kind, _, size, _ = BATCH.unpack_from(entry)
+        self.count = 0
+        """The messages that were read."""
+        self.unpacked_bytes = 0
+        self._is_plain = kind & 0xF0 == _PLAIN
+        self._gzip = zlib.decompressobj(wbits=31) if kind & 0xF0 == _GZIP else None
+        self._limit_bytes = min(size, UNCOMPRESSED_BYTES_MAX)
+        self._at = BATCH.size
+        self._buffer = bytearray()
+
+    def step(self, entry: memoryview) -> bytes | None:
+        """Return the next message, or unpack more of it and return None.
+
+        Raises:
+            Unreadable: there is no further message.
+        """
+        buffer = self._buffer
+        if len(buffer) >= SIZE.size and len(buffer) >= (
+            end := SIZE.size + SIZE.unpack_from(buffer)[0]
+        ):
+            message = bytes(memoryview(buffer)[SIZE.size : end])
+            del buffer[:end]
+            self.count += 1
+            return message
+        more = self._unpack(entry[self._at : self._at + STEP_BYTES])
+        self.unpacked_bytes += len(more)
+        buffer += more
+        return None
+
+    def _unpack(self, packed: memoryview) -> bytes | memoryview:
+        if self._is_plain and packed:
+            self._at += len(packed)
+            return packed
+        left = self._limit_bytes - self.unpacked_bytes
+        if self._gzip is None or self._gzip.eof or left <= 0:
+            raise Unreadable
         try:
-            limit = min(max(size, 1), UNCOMPRESSED_BYTES_MAX)
-            data = zlib.decompressobj(wbits=31).decompress(data, limit)
+            more = self._gzip.decompress(packed, min(left, STEP_BYTES))
         except zlib.error:
-            return []
-    elif kind & 0xF0 != _PLAIN:
-        return []
-    messages: list[bytes] = []
-    at = SIZE.size
-    while len(messages) < count and at <= len(data):
-        end = at + SIZE.unpack_from(data, at - SIZE.size)[0]
-        if end > len(data):
-            break
-        messages.append(data[at:end])
-        at = end + SIZE.size
-    return messages
+            raise Unreadable from None
+        if not more and not packed:
+            raise Unreadable
+        self._at += len(packed) - len(self._gzip.unconsumed_tail)
+        return more
+
+
+class Cursor:
+    """Where one reader is in a stream's chunks, so that it can go on without unpacking again."""
+
+    __slots__ = ("at", "batch", "chunk", "first", "pacer", "place", "sequence", "since_s")
+
+    def __init__(self) -> None:
+        self.sequence = 0
+        """The message that comes next."""
+        self.chunk: StoredChunk | None = None
+        self.place = self.at = self.first = 0
+        """Of the current entry: its number and offset in the chunk, and its first message."""
+        self.batch: Batch | None = None
+        self.since_s: float | None = None
+        """When it began to unpack the next message, if that is unfinished."""
+        self.pacer = Pacer()
 
 
 class Unpacking:
@@ -84,37 +115,66 @@ class Unpacking:
         self._records: dict[int, bytes] = {}
         self.unpacked_bytes = 0
         """Since `forget`. Compression can make this much more than was read."""
-        self._open = lru_cache(maxsize=4)(self._open_chunk)
 
     def messages_from(
-        self, state: QueueState, sequence: int
+        self, state: QueueState, sequence: int, cursor: Cursor
     ) -> Iterator[tuple[int, Location | None]]:
         """Yield the messages from `sequence` on, with their places.
 
-        For a batch that can't be unpacked, yield its last sequence number and None.
+        After each step that gives no message, yield the last sequence number that is done, and
+        None. That is how a batch that can't be unpacked is skipped.
         """
         for first, part in state.parts_from(sequence):
             if isinstance(part, StoredChunk):
-                yield from self._of_chunk(self._open(part), max(first, sequence))
+                yield from self._of_chunk(part, max(first, sequence), cursor)
             else:
                 yield first, part
 
-    def _open_chunk(self, chunk: StoredChunk) -> _OpenChunk:
-        return _OpenChunk(chunk, self._log.read(chunk.log_entry))
-
-    def _of_chunk(self, chunk: _OpenChunk, start: int) -> Iterator[tuple[int, Location | None]]:
-        for place in range(bisect_right(chunk.firsts, start) - 1, len(chunk.entries)):
-            first, stop = chunk.firsts[place : place + 2]
-            messages, size = chunk.messages(place)
-            self.unpacked_bytes += size
-            for sequence in range(max(first, start), first + len(messages)):
+    def _of_chunk(
+        self, chunk: StoredChunk, start: int, cursor: Cursor
+    ) -> Iterator[tuple[int, Location | None]]:
+        log_entry = self._log.read(chunk.log_entry)
+        data, values = log_entry[chunk.offset : chunk.offset + chunk.size], chunk.values(log_entry)
+        if cursor.chunk != chunk or cursor.sequence > start:
+            cursor.chunk, cursor.batch = chunk, None
+            cursor.place, cursor.at, cursor.first = 0, 0, chunk.first
+        cursor.sequence = start
+        rest = data[cursor.at :]
+        for begin, end, count in entries_in(rest):
+            entry, value = rest[begin:end], values[cursor.place]
+            while (sequence := cursor.sequence) < cursor.first + count:
+                message = self._step(entry, cursor, count)
+                if message is None:
+                    yield cursor.sequence - 1, None
+                    continue
                 record = self._records.get(sequence)
                 if record is None:
-                    record = self._convert(messages[sequence - first], chunk.values[place])
-                    self._records[sequence] = record
+                    record = self._records[sequence] = self._convert(message, value)
+                del message  # it may be large, and the reader may pause here
                 yield sequence, Location(~sequence, 0, len(record))
-            if first + len(messages) < stop:
-                yield stop - 1, None
+            cursor.place, cursor.at = cursor.place + 1, cursor.at + len(entry)
+            cursor.first, cursor.batch = cursor.first + count, None
+
+    def _step(self, entry: memoryview, cursor: Cursor, count: int) -> bytes | None:
+        """Return the message at `cursor`, and move on; None if this step didn't reach it."""
+        if not entry[0] & IS_BATCH:
+            self.unpacked_bytes += len(entry)
+            cursor.sequence += 1
+            return bytes(entry[SIZE.size :])
+        batch = cursor.batch = cursor.batch or Batch(entry)
+        try:
+            while (message := batch.step(entry)) is not None:
+                if cursor.first + batch.count > cursor.sequence:
+                    self.unpacked_bytes += len(message)  # it is converted next
+                    cursor.sequence, cursor.since_s = cursor.sequence + 1, None
+                    return message
+        except Unreadable:
+            cursor.sequence, cursor.batch, cursor.since_s = cursor.first + count, None, None
+            return None
+        self.unpacked_bytes += min(STEP_BYTES, max(len(entry), batch.unpacked_bytes))
+        if cursor.since_s is None:
+            cursor.since_s = trio.current_time()
+        return None
 
     def read(self, entry: int) -> memoryview:
         """Return a log entry, or a message that `messages_from` has yielded since `forget`."""
