@@ -221,6 +221,8 @@ def _tail(
     headers: dict[str, fields.Value] = {}
     _read_header(found.get(_HEADER, []), values)
     given = [*found.get(PROPERTIES, []), *[None] * 13]
+    if not isinstance(given[1], bytes | None):
+        raise Failure(INVALID_FIELD, "the user-id of a message must be binary")
     _read_properties(given, values, headers)
     for name, value in found.get(_APPLICATION, {}).items():
         if not isinstance(name, str):
@@ -421,7 +423,7 @@ def _without_headers(tail: bytes, error: Exception) -> bytes:
 @lru_cache(maxsize=1024)
 def _fields(tail: bytes) -> dict[tuple[str, str], object]:
     properties, headers = _stored(tail)
-    given, application = _kept(headers) or _bare_values(properties, headers)
+    given, application = _kept(properties, headers) or _bare_values(properties, headers)
     found: dict[tuple[str, str], object] = {("h", "priority"): 4}
     for short, values in (("h", _header_values(properties)), ("p", given)):
         pairs = zip(_NAMES_OF[short], values, strict=False)
@@ -473,7 +475,7 @@ def _head(route: bytes, tail: bytes, is_known: bool) -> tuple[bytes, bool, list[
     ]
     exchange, key = split_route(route)
     annotations: dict[object, object] = {}
-    bare = _kept(headers)
+    bare = _kept(properties, headers)
     for name, value in headers.items():
         if bare is not None and name in bare[1] and to_table(bare[1][name]) == value:
             continue  # it is an application property
@@ -559,7 +561,7 @@ def _header_values(properties: Properties) -> list[object]:
     ]
 
 
-def _kept(headers: Mapping[str, fields.Value]) -> _Bare | None:
+def _kept(properties: Properties, headers: Mapping[str, fields.Value]) -> _Bare | None:
     """Return the values in the header `SECTIONS`; None if it is missing or forged."""
     kept = headers.get(SECTIONS)
     if not isinstance(kept, bytes):
@@ -574,6 +576,12 @@ def _kept(headers: Mapping[str, fields.Value]) -> _Bare | None:
         return None
     if _COMPACT in headers:
         application = _application_values(headers) | application
+    # The broker has checked only the property `user_id`, so the header must agree with it.
+    checked = properties.user_id
+    user_id = None if checked is None else checked.encode(errors="surrogateescape")
+    codes = [code for code, *_ in sections(kept)]
+    if (*given, None, None)[1] != user_id or codes.count(PROPERTIES) > 1:
+        return None
     return given, application
 
 

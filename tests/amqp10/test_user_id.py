@@ -1,0 +1,43 @@
+"""A consumer gets only the `user-id` that the broker has checked."""
+
+import pytest
+
+from leveret.amqp.delivery import encode_record
+from leveret.amqp.properties import Properties
+from leveret.amqp10.errors import Failure
+from leveret.amqp10.messages import SECTIONS, converted, octets_of, section
+from leveret.amqp10.values import Symbol
+from tests.amqp10.talk import message
+from tests.amqp10.test_messages import PROPERTIES, ROUTE, back
+
+BOSS, CLERK = (section(PROPERTIES, [None, name, "to"]) for name in (b"boss", b"clerk"))
+
+
+def delivered(header):
+    return octets_of(encode_record(ROUTE, header, b""), redelivered=False)
+
+
+@pytest.mark.parametrize("user_id", ["boss", Symbol("boss"), [b"boss"], 7])
+def test_it_must_be_binary(user_id):
+    with pytest.raises(Failure, match="user-id"):
+        converted(message(b"", properties=[None, user_id]))
+
+
+@pytest.mark.parametrize("user_id", [None, "clerk"])
+@pytest.mark.parametrize("kept", [BOSS, BOSS + CLERK, section(PROPERTIES, [None, "boss"])])
+def test_a_header_cannot_name_another_user(user_id, kept):
+    payload = delivered(Properties(user_id=user_id, headers={SECTIONS: kept}).encode(0))
+
+    assert b"boss" not in payload
+    assert (b"clerk" in payload) == (user_id is not None)
+
+
+def test_a_first_section_cannot_hide_behind_a_second():
+    found = converted(BOSS + CLERK + section(0x75, b""))
+
+    assert b"clerk" == found.user_id
+    assert b"boss" not in delivered(found.header)
+
+
+def test_the_sections_of_an_honest_sender_arrive():
+    assert [None, b"clerk", "to"] == back(CLERK + section(0x75, b""))[PROPERTIES]
