@@ -76,7 +76,8 @@ def wires(
 
 async def accept(acceptor: Party, wire: MemoryWire) -> tuple[Hello, bytes]:
     """Speak as `acceptor` from the first byte on."""
-    return await acceptor.accept(wire, await read_opening(wire, (HELLO,), max_bytes=4096))
+    first = await read_opening(wire, (HELLO,), max_bytes=4096)
+    return await acceptor.accept(wire, first, lambda _: False)
 
 
 def anyone(_: Hello) -> None:

@@ -450,7 +450,7 @@ class ManInTheMiddle:
                     nursery.start_soon(self._serve, socket)
 
     async def _serve(self, socket: trio.socket.SocketType) -> None:
-        with socket, await connect(self._target) as onward:
+        with socket, await connect(self._target, timeout_s=60) as onward:
             if (await socket.recv(1, trio.socket.MSG_PEEK)) != b"\x16":
                 await socket.send(b"\x15\x03\x03\x00\x02\x02\x46")  # an alert, as a TLS server's
                 return

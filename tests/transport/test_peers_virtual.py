@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.transport import Address, TransportConfig
-from leveret.transport.peers import TOLD_MAX, Notices
+from leveret.transport.notices import TOLD_MAX, Notices
 
 from .support import ANYWHERE, MEMBERS, ONE, TWO, Node, identity, pair, reason, start
 from .virtual import Net, Socket

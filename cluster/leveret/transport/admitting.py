@@ -191,15 +191,15 @@ class Admitter:
         Raises:
             Refused: nobody or somebody else is there, or other nodes would not get there.
         """
-        at = request.address
+        at, timeout_s = request.address, self._config.handshake_timeout_s
         try:
-            with trio.fail_after(self._config.handshake_timeout_s):
-                with contextlib.closing(await connect(at)) as socket:
+            with contextlib.closing(await connect(at, timeout_s=timeout_s)) as socket:
+                with trio.fail_after(timeout_s):
                     probe = plain(socket)
                     self._check_place(at, probe, wire)
                     await say(probe, REACH, proofs.reach())
                     answer = await self._read_reached(probe)
-        except trio.TooSlowError as error:
+        except (trio.TooSlowError, TimeoutError) as error:
             raise Refused(f"nothing answers at the new node's address {at}; {ADVICE}") from error
         except WIRE_ERRORS as error:
             raise Refused(

@@ -43,6 +43,9 @@ class Hello:
     version: int
     oldest: int
     nonce: bytes
+    resume: int = 0
+    """The session of the link that is to move to this connection. The acceptor repeats the
+    dialler's number if it has that link; otherwise a new link begins."""
 
     def payload(self) -> dict[str, object]:
         """Return it as it goes over the wire."""
@@ -62,6 +65,7 @@ class Hello:
             "instance": me.instance,
             "dial": self.dial,
             "nonce": self.nonce,
+            "resume": self.resume,
         }
 
     @classmethod
@@ -81,10 +85,11 @@ class Hello:
             boot=fields.integer("boot"),
             software=fields.text("software"),
             newest_format=fields.format(),
-            restored=fields.restored(),
+            restored=fields.optional("restored"),
             instance=fields.octets("instance", low=1, high=64),
         )
-        return cls(identity, fields.integer("dial"), version, oldest, fields.nonce())
+        dial, resume = fields.integer("dial"), fields.optional("resume")
+        return cls(identity, dial, version, oldest, fields.nonce(), resume)
 
 
 @dataclass(frozen=True)
@@ -97,7 +102,13 @@ class Party:
     hello_max_bytes: int
 
     async def dial(
-        self, wire: Wire, *, expected: NodeId, number: int, check: Callable[[Hello], None]
+        self,
+        wire: Wire,
+        *,
+        expected: NodeId,
+        number: int,
+        check: Callable[[Hello], None],
+        resume: int = 0,
     ) -> Hello:
         """Speak as the dialler; return the acceptor's hello when it has proved and accepted.
 
@@ -108,7 +119,7 @@ class Party:
             Refused: one side does not accept the other.
             OSError: the connection broke.
         """
-        my_body = await self._say_hello(wire, number)
+        my_body = await self._say_hello(wire, number, resume)
         first = await self._read(wire, HELLO)
         theirs, their_body = self._hello(wire, first), first.body
         if theirs.identity.node != expected:
@@ -123,19 +134,21 @@ class Party:
         self._check_proof(answer.payload, self._proof("acceptor", my_body, their_body))
         return theirs
 
-    async def accept(self, wire: Wire, first: Opening) -> tuple[Hello, bytes]:
+    async def accept(
+        self, wire: Wire, first: Opening, can_resume: Callable[[Hello], bool]
+    ) -> tuple[Hello, bytes]:
         """Speak as the acceptor from the dialler's `#hello` on, which is `first`, to its proof.
 
         Returns its hello and the welcome due. Raises: as `dial`.
         """
         theirs, their_body = self._hello(wire, first), first.body
-        my_body = await self._say_hello(wire, 0)
+        my_body = await self._say_hello(wire, 0, theirs.resume if can_resume(theirs) else 0)
         answer = await self._read(wire, PROOF)
         self._check_proof(answer.payload, self._proof("dialler", their_body, my_body))
         return theirs, self._proof("acceptor", their_body, my_body)
 
-    async def _say_hello(self, wire: Wire, dial: int) -> bytes:
-        hello = Hello(self.identity, dial, VERSION, OLDEST, self.make_nonce(NONCE_BYTES))
+    async def _say_hello(self, wire: Wire, dial: int, resume: int) -> bytes:
+        hello = Hello(self.identity, dial, VERSION, OLDEST, self.make_nonce(NONCE_BYTES), resume)
         return await say(wire, HELLO, hello.payload())
 
     def _hello(self, wire: Wire, first: Opening) -> Hello:

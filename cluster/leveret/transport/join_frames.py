@@ -225,7 +225,7 @@ class Admitted:
             cluster=fields.text("cluster"),
             admission=admission,
             certified=certified,
-            restored=fields.restored(),
+            restored=fields.optional("restored"),
         )
 
 

@@ -179,11 +179,9 @@ class _Newcomer:
 
     async def _connect(self) -> trio.socket.SocketType:
         try:
-            with trio.fail_after(self._config.handshake_timeout_s):
-                return await connect(self._at)
-        except (OSError, trio.TooSlowError) as error:
-            reason = describe(error) if isinstance(error, OSError) else "no answer"
-            raise NotReached(f"cannot reach a node at {self._at}: {reason}") from error
+            return await connect(self._at, timeout_s=self._config.handshake_timeout_s)
+        except OSError as error:
+            raise NotReached(f"cannot reach a node at {self._at}: {describe(error)}") from error
 
     async def _speak(
         self,

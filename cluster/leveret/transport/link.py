@@ -10,12 +10,17 @@ channel the order stands: what is behind a large frame goes after its last part.
 Each way is watched by itself: a side that has nothing to send sends an empty frame now and then,
 and a side that hears no byte for long enough gives the link up. So a large payload under way,
 however slow, is a sign of life; pings queued behind it need not arrive.
+
+Between nodes that know `RESUME_FORMAT`, a link can move to another connection without losing or
+reordering a byte. Each side acknowledges what it has received, and keeps what it has sent until
+that is acknowledged. On the new connection, it first says at which offset it continues.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import struct
 from collections import OrderedDict, deque
 from typing import TYPE_CHECKING
 
@@ -25,7 +30,8 @@ from leveret.actors import this_turn
 
 from . import envelope
 from .errors import EnvelopeError
-from .opening import REFUSED, refusal, say_refused
+from .opening import REFUSED, read_exactly, refusal, say_refused
+from .relay import Tunnel
 from .wire import WIRE_ERRORS, describe
 
 if TYPE_CHECKING:
@@ -33,16 +39,26 @@ if TYPE_CHECKING:
 
     from .config import TransportConfig
     from .handshake import Hello
-    from .identity import NodeId
+    from .identity import Address, NodeId
     from .wire import Wire
 
     Handler = Callable[[NodeId, object], None]
 
-__all__ = ["Link", "tick_s"]
+__all__ = ["RESUME_FORMAT", "Link", "tick_s"]
 
 log = logging.getLogger("leveret.transport")
 
 
+RESUME_FORMAT = 5
+"""The first format in which nodes resume links and relay them."""
+
+STALLED_TICKS = 2
+"""A link is stalled if nothing got through in one direction for so many ticks."""
+
+_ACK = "#ack"
+_ACK_BYTES = 1 << 20
+"""Received bytes are acknowledged with each tick, and whenever there are so many."""
+_OFFSET = struct.Struct("<Q")
 _STREAMS = 1 << 32
 
 
@@ -66,14 +82,31 @@ def tick_s(config: TransportConfig) -> float:
 
 
 class Link:
-    """A connection after its handshake. `run` until it fails; then it stays failed."""
+    """A connection after its handshake. `run` until it fails; then it stays failed.
+
+    session: the dial number of the link's first connection; 0 if the link can't be resumed.
+    dial: the dial number of its present connection.
+    welcome: the rest of the handshake, which is sent first.
+    via: the node that relays the link; None if it is direct.
+    """
 
     def __init__(
-        self, wire: Wire, hello: Hello, handlers: Mapping[str, Handler], config: TransportConfig
+        self,
+        wire: Wire,
+        hello: Hello,
+        handlers: Mapping[str, Handler],
+        config: TransportConfig,
+        *,
+        dial: int,
+        can_resume: bool,
+        welcome: bytes,
     ) -> None:
+        self.dial = dial
+        self.session = dial if can_resume else 0
+        self.via = wire.via if isinstance(wire, Tunnel) else None
         self.hello = hello
-        self.node = hello.identity.node
-        self.remote = wire.remote
+        self.node: NodeId = hello.identity.node
+        self.remote: Address = wire.remote
         self.failure: str | None = None
         """Why the link is of no more use. Once set, nothing is queued or handed on."""
         self._wire = wire
@@ -86,8 +119,8 @@ class Link:
         """Channels with a large frame under way; the first one sends the next part."""
         self._lanes_bytes = 0
         self._streams = 0
-        self._sending_bytes = 0  # of the batch with the socket; > 0 also means a frame may be cut
-        self._rest = memoryview(b"")  # of a batch that went in part
+        self._sending_bytes = len(welcome)  # of the batch with the socket; a frame may be cut
+        self._rest = memoryview(welcome)  # of a batch that went in part
         self._writer = trio.lowlevel.ParkingLot()
         self._turn = this_turn()
 
@@ -97,6 +130,42 @@ class Link:
         self._has_queued = True
         self._last_words: str | None = None
         self._has_warned = False
+        self._decoder = envelope.Decoder(
+            frame_max_bytes=config.frame_max_bytes, unfinished_max_bytes=config.queue_limit_bytes
+        )
+
+        self._unacked = bytearray()
+        self._acked_bytes = 0
+        self._received_bytes = 0
+        self._ack_at_bytes = _ACK_BYTES if can_resume else math.inf
+        self._has_stale_ack = False
+        self._stale_ticks = 0
+        """Ticks in which the other side said that it had received nothing new."""
+        self._next: tuple[Wire, bytes] | None = None
+        self._previous: list[Wire] = []
+        """Kept open until the other side has moved too, or it would take the link for closed."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the connection has stopped carrying data, in one direction or in both."""
+        is_silent = not self._heard and self._silent_ticks >= STALLED_TICKS
+        return is_silent or self._stale_ticks >= STALLED_TICKS
+
+    @property
+    def can_relay(self) -> bool:
+        """Whether the link is direct and working, so that a tunnel may use it."""
+        return self.via is None and self.failure is None and not self.is_stalled
+
+    def resume(self, wire: Wire, *, dial: int, welcome: bytes) -> None:
+        """Move to another connection, on which the handshake has named this link's session."""
+        if self._next is not None:
+            self._next[0].close()
+        self._next = wire, welcome
+        self.dial = dial
+        self.via = wire.via if isinstance(wire, Tunnel) else None
+        self._silent_ticks = self._stale_ticks = 0
+        self._has_stale_ack = False
+        self._scope.cancel()
 
     @property
     def queued_bytes(self) -> int:
@@ -148,7 +217,7 @@ class Link:
         """Give the link up; the first reason stands. `run` returns soon."""
         if self.failure is None:
             self.failure = reason
-            self._out = bytearray()
+            self._out, self._unacked = bytearray(), bytearray()
             self._lanes.clear()
             self._lanes_bytes = 0
             self._scope.cancel()
@@ -164,19 +233,29 @@ class Link:
         if self._silent_ticks >= self._silent_ticks_max:
             self.fail(f"the other node sent nothing for {self._config.silence_s:g} s")
             return
-        if not self._has_queued and not self._sending_bytes and self.failure is None:
+        if self.session:
+            self._stale_ticks += self._has_stale_ack
+            self._has_stale_ack = False
+            self._send_ack()
+        elif not self._has_queued and not self._sending_bytes and self.failure is None:
             self._out += envelope.SIGN_OF_LIFE
             self._writer.unpark()
         self._has_queued = False
 
     async def run(self) -> None:
         """Send and receive until the link fails; then `failure` has the reason."""
-        with self._scope:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write)
-                # In a task of its own: all that is between a task's first call and its wait is
-                # gone through each time that it goes on.
-                nursery.start_soon(self._read)
+        while self.failure is None:
+            if self._next is not None:
+                self._previous.append(self._wire)
+                (self._wire, welcome), self._next = self._next, None
+                self._rest = memoryview(welcome + _OFFSET.pack(self._acked_bytes) + self._unacked)
+                self._sending_bytes = len(self._rest)
+            with trio.CancelScope() as self._scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._write)
+                    # In a task of its own: all that is between a task's first call and its wait is
+                    # gone through each time that it goes on.
+                    nursery.start_soon(self._read)
 
     async def say_last_words(self) -> None:
         """Tell the other side of its mistake, if it made one and the stream allows."""
@@ -186,6 +265,26 @@ class Link:
     def close(self) -> None:
         """Close the connection."""
         self._wire.close()
+        self._close_previous()
+        if self._next is not None:
+            self._next[0].close()
+
+    def _close_previous(self) -> None:
+        while self._previous:
+            self._previous.pop().close()
+
+    def _send_ack(self) -> None:
+        self._ack_at_bytes = self._received_bytes + _ACK_BYTES
+        self.queue(_ACK, self._received_bytes)
+
+    def _receive_ack(self, offset: object) -> None:
+        if not isinstance(offset, int) or not 0 <= offset - self._acked_bytes <= len(self._unacked):
+            self.fail("the other node acknowledged data that this node has not sent")
+            return
+        self._has_stale_ack = offset == self._acked_bytes
+        if not self._has_stale_ack:
+            del self._unacked[: offset - self._acked_bytes]
+            self._acked_bytes, self._stale_ticks = offset, 0
 
     def _write_now(self) -> None:
         """Send what a turn had to say at once, and wake the writer only if it does not all go."""
@@ -193,6 +292,8 @@ class Link:
             return
         if self._out and not self._lanes:
             batch, self._out = self._out, bytearray()
+            if self.session:
+                self._unacked += batch
             try:
                 sent = self._wire.send_now(batch)
             except WIRE_ERRORS as error:
@@ -208,7 +309,7 @@ class Link:
         wire = self._wire
         try:
             while True:
-                if not self._out and not self._lanes:
+                if not self._out and not self._lanes and not self._rest:
                     await self._writer.park()
                 if self._rest:
                     rest, self._rest = self._rest, memoryview(b"")
@@ -216,6 +317,8 @@ class Link:
                 batch, self._out = self._out, bytearray()
                 if self._lanes:
                     self._add_part(batch)
+                if self.session:
+                    self._unacked += batch
                 self._sending_bytes = len(batch)
                 await wire.send_all(batch)
                 self._sending_bytes = 0
@@ -254,16 +357,18 @@ class Link:
 
     async def _read(self) -> None:
         wire, config = self._wire, self._config
-        size_max, turn = config.receive_bytes, this_turn()
-        decoder = envelope.Decoder(
-            frame_max_bytes=config.frame_max_bytes,
-            unfinished_max_bytes=config.queue_limit_bytes,
-        )
+        size_max, turn, decoder = config.receive_bytes, this_turn(), self._decoder
         try:
+            if self._previous:
+                await self._skip_received()
             while chunk := await wire.receive(size_max):
                 self._heard = True
+                size = len(chunk)
+                self._received_bytes += size
+                if self._received_bytes >= self._ack_at_bytes:
+                    self._send_ack()
                 # A large buffer costs time even if little arrives, so its size follows the traffic.
-                size_max = config.receive_bytes * (1 if len(chunk) < config.receive_bytes else 4)
+                size_max = config.receive_bytes * (1 if size < config.receive_bytes else 4)
                 messages = decoder.feed(chunk)
                 with turn:
                     self._hand_on(messages)
@@ -273,6 +378,17 @@ class Link:
             self.fail(f"the other node sent invalid data: {error}")
         except WIRE_ERRORS as error:
             self.fail(describe(error))
+
+    async def _skip_received(self) -> None:
+        """Skip the bytes of a new connection that have already arrived on an earlier one."""
+        (offset,) = _OFFSET.unpack(await read_exactly(self._wire, _OFFSET.size))
+        self._close_previous()
+        if offset > self._received_bytes:
+            raise EnvelopeError("it resumed the connection after a gap")
+        while offset < self._received_bytes:
+            size = min(self._received_bytes - offset, self._config.receive_bytes)
+            offset += len(await read_exactly(self._wire, size))
+            self._heard = True
 
     def _hand_on(self, messages: Sequence[envelope.Message]) -> None:
         handlers, node = self._handlers, self.node
@@ -287,7 +403,9 @@ class Link:
                 self._unhandled(channel, payload)
 
     def _unhandled(self, channel: str, payload: object) -> None:
-        if channel == REFUSED:
+        if channel == _ACK:
+            self._receive_ack(payload)
+        elif channel == REFUSED:
             self.fail(f"the other node refused this node: {refusal(payload)}")
         elif not self._has_warned:  # a newer node may have channels that this one lacks
             self._has_warned = True

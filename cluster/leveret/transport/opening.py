@@ -29,6 +29,8 @@ __all__ = [
     "Opening",
     "SpeaksTls",
     "check_format",
+    "frame",
+    "read_exactly",
     "read_opening",
     "refusal",
     "say",
@@ -79,7 +81,7 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
             other side's refusal.
         OSError: the connection broke.
     """
-    header = await _read_exactly(wire, 4)
+    header = await read_exactly(wire, 4)
     if not wire.is_tls and header[:2] == TLS_HANDSHAKE:
         raise SpeaksTls(
             "the other node uses TLS, but this node has no certificate for connections between "
@@ -94,7 +96,7 @@ async def read_opening(wire: Wire, channels: Collection[str], *, max_bytes: int)
         raise SpeaksTls("the other node accepts only TLS connections")
     try:
         size = envelope.body_size(header, frame_max_bytes=max_bytes)
-        body = await _read_exactly(wire, size)
+        body = await read_exactly(wire, size)
         channel, payload = envelope.decode_body(body)
     except EnvelopeError as error:
         raise Refused(
@@ -117,10 +119,16 @@ async def say(wire: Wire, channel: str, payload: object) -> bytes:
         EnvelopeError: the payload is too large.
         OSError: the connection broke.
     """
-    frame = bytearray()
-    envelope.append_frame(frame, channel, payload, frame_max_bytes=FRAME_MAX_BYTES)
-    await wire.send_all(frame)
-    return bytes(frame[4:])
+    data = frame(channel, payload)
+    await wire.send_all(data)
+    return data[4:]
+
+
+def frame(channel: str, payload: object) -> bytes:
+    """Return the bytes that `say` sends."""
+    data = bytearray()
+    envelope.append_frame(data, channel, payload, frame_max_bytes=FRAME_MAX_BYTES)
+    return bytes(data)
 
 
 async def say_last(wire: Wire, channel: str, payload: object) -> None:
@@ -212,9 +220,9 @@ class Fields:
         """
         return self.integer("format", low=1) if "format" in self._payload else 1
 
-    def restored(self) -> int:
-        """Return when the other side's cluster began anew from a back-up; 0 if it does not say."""
-        return self.integer("restored") if "restored" in self._payload else 0
+    def optional(self, key: str) -> int:
+        """Return an integer that older programs don't send; 0 if it is missing."""
+        return self.integer(key) if key in self._payload else 0
 
     def text(self, key: str, *, may_be_empty: bool = False) -> str:
         """Return a printable text of at most 255 bytes."""
@@ -251,7 +259,8 @@ class Fields:
         return Refused(f"the field {key} in the other node's {self._what} message is malformed")
 
 
-async def _read_exactly(wire: Wire, size: int) -> bytes:
+async def read_exactly(wire: Wire, size: int) -> bytes:
+    """Return the next `size` bytes; raise OSError if the connection ends before."""
     data = b""
     while len(data) < size:
         chunk = await wire.receive(size - len(data))

@@ -1,29 +1,34 @@
 """All links of one node: which there should be, which there are, and who hears of it.
 
-Of two nodes the one with the higher id dials, so that there is one connection a pair. The other
-dials only to hear why nobody does: it may have been removed.
 After a half-open failure the acceptor may still hold the old one when the new one comes; the new
 one replaces it. Listeners hear of a node's down before its next up, and after a down nothing of the
 old connection is handed on. Listeners and handlers run on the loop and must only tell or queue;
 what they raise is a bug and ends `run`.
+
+A link can move to another connection, for example to a tunnel through a third node (see `dialler`).
+Listeners don't notice these moves.
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from .admitting import Admitter
 from .config import TransportConfig
+from .dialler import Dialler
 from .errors import Refused, TransportError
 from .handshake import HELLO, WELCOME, Hello, Party
 from .join_frames import JOIN
-from .link import Link, tick_s
+from .link import RESUME_FORMAT, Link, tick_s
 from .listener import accept_forever, is_loopback, listen
-from .opening import check_format, read_opening, say_refused
+from .notices import Notices
+from .opening import check_format, frame, read_opening, say_refused
+from .relay import RELAY, Relays, Tunnel
 from .wire import WIRE_ERRORS, connect, describe, plain, secure
 
 if TYPE_CHECKING:
@@ -33,45 +38,16 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from .admitting import JoinHandler
+    from .dialler import Connection
     from .identity import Address, Identity, NodeId
+    from .opening import Opening
     from .security import ClusterCredentials
     from .sockets import Sockets
     from .wire import Wire
 
-
-__all__ = ["Notices"]
-
-TOLD_MAX = 256
-"""Strangers make entries too; above this the oldest is forgotten and may be logged once more."""
-
-
-class Notices:
-    """What was told about each subject since it was last well."""
-
-    def __init__(self) -> None:
-        self._told: dict[tuple[str, str], None] = {}  # oldest first
-
-    def is_news(self, subject: str, text: str) -> bool:
-        """Note that `text` is told of `subject`; return False if it was told before."""
-        if (subject, text) in self._told:
-            return False
-        self._told[subject, text] = None
-        if len(self._told) > TOLD_MAX:
-            del self._told[next(iter(self._told))]
-        return True
-
-    def forget(self, subject: str) -> None:
-        """Let everything about `subject` be news again."""
-        self._told = {told: None for told in self._told if told[0] != subject}
-
-
 __all__ = ["Peers"]
 
 log = logging.getLogger("leveret.transport")
-
-
-ASK_SILENT_S = 10.0
-"""How often those are asked who should have dialled this node."""
 
 
 class Peers:
@@ -113,15 +89,15 @@ class Peers:
         self._admitter = Admitter(self._party, self._config, hosts=self._hosts)
         self._listen = listen
         self._members = {node: at for node, at in members.items() if node != identity.node}
-        self._rng = rng
         self._sockets = sockets
 
         self._handlers: dict[str, Callable[[NodeId, object], None]] = {}
         self._up_listeners: list[Callable[[NodeId], None]] = []
         self._down_listeners: list[Callable[[NodeId], None]] = []
         self._links: dict[NodeId, Link] = {}
+        self._relays = Relays(self._links, self._take_tunnel)
+        self._handlers[RELAY] = self._relays.receive
         self._incarnations: dict[NodeId, int] = {}  # the newest known of each member
-        self._dials: dict[NodeId, trio.CancelScope] = {}  # a node is here while it has a dial task
         self._dial_count = 0
         self._strangers: dict[trio.CancelScope, bool] = {}
         """Those who connected and have not said who they are, each by the time that it has for
@@ -132,6 +108,17 @@ class Peers:
         self._get_ready: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._agreed_format: Callable[[], int] = lambda: 1
         self._notices = Notices()
+        self._dialler = Dialler(
+            identity.node,
+            members=self._members,
+            links=self._links,
+            relays=self._relays,
+            shake_hands=self._shake_hands,
+            notices=self._notices,
+            config=self._config,
+            rng=rng,
+            sockets=sockets,
+        )
         self._nursery: trio.Nursery | None = None
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
@@ -211,17 +198,25 @@ class Peers:
         link = self._links.get(node)
         return None if link is None else link.hello.identity
 
+    @property
+    def relayed(self) -> dict[NodeId, NodeId]:
+        """The nodes that are reached through a third node, each with that node."""
+        return {node: link.via for node, link in self._links.items() if link.via is not None}
+
+    def is_responsive(self, node: NodeId) -> bool:
+        """Return whether `node` has a link that hasn't stalled."""
+        link = self._links.get(node)
+        return link is not None and not link.is_stalled
+
     async def has_ended(self, node: NodeId) -> bool:
         """Tell whether the machine of `node` says that no process listens on its address."""
-        if (address := self._members.get(node)) is None:
+        # A firewall refuses connections, too.
+        if (address := self._members.get(node)) is None or self._relays.to(node):
             return False
         try:
-            with trio.fail_after(self._config.connect_timeout_s):
-                socket = await connect(address, self._sockets)
-        except ConnectionRefusedError:
-            return True
-        except (OSError, trio.TooSlowError):
-            return False
+            socket = await connect(address, self._sockets, timeout_s=self._config.connect_timeout_s)
+        except OSError as error:
+            return isinstance(error, ConnectionRefusedError)
         socket.close()
         return False
 
@@ -234,7 +229,7 @@ class Peers:
         if node == self._me.node:
             return
         if self._members.get(node, address) != address:
-            self._redial(node)
+            self._dialler.restart(node)
         self._members[node] = address
         self._removed.discard(node)
         if incarnation > self._incarnations.get(node, 0):
@@ -242,9 +237,8 @@ class Peers:
             link = self._links.get(node)
             if link is not None and link.hello.identity.incarnation < incarnation:
                 link.fail("the other node has restarted with a new data folder")
-        if self._nursery is not None and node < self._me.node and node not in self._dials:
-            self._dials[node] = trio.CancelScope()
-            self._nursery.start_soon(self._dial_forever, node)
+        if self._nursery is not None:
+            self._dialler.start(node, self._nursery)
 
     def remove_peer(self, node: NodeId) -> None:
         """Let `node` be no member any more; its link goes down and no new one is accepted.
@@ -256,13 +250,7 @@ class Peers:
         self._incarnations.pop(node, None)
         if (link := self._links.get(node)) is not None:
             link.fail("the other node is no longer a member of the cluster")
-        self._redial(node)
-
-    def _redial(self, node: NodeId) -> None:
-        """End the dialling or waiting under way; what comes next sees the node as it is then."""
-        self._notices.forget(f"dial {node}")
-        if (scope := self._dials.get(node)) is not None:
-            scope.cancel()
+        self._dialler.restart(node)
 
     def _hosts(self) -> list[str]:
         return [self._listen.host, *(address.host for address in self._members.values())]
@@ -281,8 +269,8 @@ class Peers:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._tick_forever)
-                nursery.start_soon(self._ask_silent)
+                nursery.start_soon(self._tick_forever, nursery)
+                nursery.start_soon(self._dialler.ask_silent)
                 for node, address in list(self._members.items()):
                     self.add_peer(node, address)
                 task_status.started(bound)
@@ -291,73 +279,49 @@ class Peers:
             listener.close()
             self._nursery = None
             self._links.clear()
-            self._dials.clear()
             self.up = frozenset()
 
-    async def _tick_forever(self) -> None:
+    async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(tick_s(self._config))
             for link in list(self._links.values()):
                 link.tick()
+            self._relays.announce()
+            self._dialler.tick(nursery)
 
     # The dialler's side
 
-    async def _dial_forever(self, node: NodeId) -> None:
-        config, failures = self._config, 0
-        try:
-            while node in self._members:
-                link = None
-                with trio.CancelScope() as self._dials[node]:
-                    link = await self._dial(node)
-                if link is not None and node in self._members:
-                    since = trio.current_time()
-                    self._register(link)
-                    await self._keep(link)
-                    if trio.current_time() - since > config.retry_max_s:
-                        failures = 0
-                elif link is not None:
-                    link.close()
-                delay = min(config.retry_max_s, config.retry_min_s * 2 ** min(failures, 16))
-                failures += 1
-                with trio.CancelScope() as self._dials[node]:
-                    await trio.sleep(self._rng.uniform(max(config.retry_min_s, delay / 2), delay))
-        finally:
-            self._dials.pop(node, None)
-
-    async def _ask_silent(self) -> None:
-        """Dial those who should dial this node and do not, to hear whether they have removed it."""
-        while True:
-            await trio.sleep(ASK_SILENT_S)
-            for node in sorted(self._members.keys() - self._links.keys()):
-                # Members refuse this, too: see `_check_newer`.
-                if node > self._me.node and (link := await self._dial(node)) is not None:
-                    link.close()
-
-    async def _dial(self, node: NodeId) -> Link | None:
-        address, notice = self._members[node], f"dial {node}"
-        try:
-            with trio.fail_after(self._config.connect_timeout_s):
-                socket = await connect(address, self._sockets)
-        except (OSError, trio.TooSlowError) as error:
-            reason = describe(error) if isinstance(error, OSError) else "no answer in time"
-            if self._notices.is_news(notice, reason):
-                log.info(
-                    "cannot reach another node; trying again",
-                    extra={"peer": node, "address": str(address), "reason": reason},
-                )
-            return None
+    async def _shake_hands(self, node: NodeId, connection: Connection, about: str) -> None:
+        """Make a link to `node` on a new connection, or move its link there."""
         self._dial_count += 1
-        number = self._dial_count
+        number, old = self._dial_count, self._links.get(node)
 
-        async def speak(wire: Wire) -> Link:
-            hello = await self._party.dial(wire, expected=node, number=number, check=self._check)
+        def check(hello: Hello) -> None:
+            self._check(hello)
+            if isinstance(connection, Tunnel) and self.is_responsive(node):
+                raise ConnectionAbortedError("the link works again")
+
+        async def speak(wire: Wire) -> bool:
+            resume = 0 if old is None else old.session
+            hello = await self._party.dial(
+                wire, expected=node, number=number, check=check, resume=resume
+            )
             await self._get_ready()
             self._check(hello)  # what is known may have changed during the proofs
-            return Link(wire, hello, self._handlers, self._config)
+            link = self._links.get(node)
+            if link is not None and link.dial > number:
+                return False  # the acceptor keeps the newer connection, too
+            if not hello.resume:
+                self._register(wire, hello, dial=number)
+            elif link is not None and link is old and link.failure is None:
+                self._resume(link, wire, dial=number)
+            else:
+                return False
+            return True
 
         until = self._hello_scope()
-        return await self._meet(
-            socket, self._client_tls, speak, until, notice=notice, about=str(address)
+        await self._meet(
+            connection, self._client_tls, speak, until, notice=f"dial {node}", about=about
         )
 
     def _hello_scope(self) -> trio.CancelScope:
@@ -390,34 +354,59 @@ class Peers:
         until.cancel()
 
     async def _accept(self, socket: trio.socket.SocketType, until: trio.CancelScope) -> None:
-        async def speak(wire: Wire) -> Link | None:
+        async def speak(wire: Wire) -> bool:
             first = await read_opening(wire, (HELLO, JOIN), max_bytes=self._config.hello_max_bytes)
             if first.channel == JOIN:
                 await self._admitter.admit(wire, first, until_proof=until)
-                return None
-            hello, welcome = await self._party.accept(wire, first)
-            await self._get_ready()
-            self._check(hello)
-            self._check_newer(hello)
-            link = Link(wire, hello, self._handlers, self._config)
-            link.queue(WELCOME, welcome)  # before anything that a listener may send
-            self._register(link)
-            return link
+                return False
+            await self._welcome(wire, first)
+            return True
 
         try:
             host = str(socket.getpeername()[0])
-            link = await self._meet(
+            await self._meet(
                 socket, self._server_tls, speak, until, notice=f"accept {host}", about=host
             )
         except OSError:  # it was gone before it was looked at
             socket.close()
-            return
         finally:
             self._strangers.pop(until, None)
             if not self._strangers:
                 self._notices.forget("strangers")
-        if link is not None:
-            await self._keep(link)
+
+    def _take_tunnel(self, tunnel: Tunnel) -> None:
+        async def speak(wire: Wire) -> bool:
+            first = await read_opening(wire, (HELLO,), max_bytes=self._config.hello_max_bytes)
+            await self._welcome(wire, first)
+            return True
+
+        assert self._nursery is not None, "it has links while it runs"
+        until = self._hello_scope()
+        meet = partial(self._meet, notice=f"dial {tunnel.node}", about=tunnel.route)
+        self._nursery.start_soon(meet, tunnel, None, speak, until)
+
+    async def _welcome(self, wire: Wire, first: Opening) -> None:
+        """Answer a hello, and make a link on its connection or move one there."""
+        resumed: Link | None = None
+
+        def can_resume(hello: Hello) -> bool:
+            nonlocal resumed
+            link = self._links.get(hello.identity.node)
+            if link and link.hello.identity == hello.identity and 0 < link.session == hello.resume:
+                resumed = link
+            return resumed is not None
+
+        hello, proof = await self._party.accept(wire, first, can_resume)
+        await self._get_ready()
+        self._check(hello)
+        self._check_newer(hello)
+        welcome = frame(WELCOME, proof)
+        if resumed is None:
+            self._register(wire, hello, dial=hello.dial, welcome=welcome)
+        elif resumed.failure is None:
+            self._resume(resumed, wire, dial=hello.dial, welcome=welcome)
+        else:
+            raise ConnectionAbortedError("the link broke while it moved to a new connection")
 
     def _check_newer(self, hello: Hello) -> None:
         """Raise Refused unless `hello` may replace the link that its node has, if any."""
@@ -437,35 +426,32 @@ class Peers:
                 f"another process is already connected as node {they.node}; give each node its "
                 "own node.id and data folder"
             )
-        if they.boot == known.boot and hello.dial <= old.hello.dial:
+        if they.boot == known.boot and hello.dial <= old.dial:
             raise Refused("dropped a duplicate connection between two nodes")
 
     # Both sides
 
     async def _meet(
         self,
-        socket: trio.socket.SocketType,
+        connection: Connection,
         tls: ssl.SSLContext | None,
-        speak: Callable[[Wire], Awaitable[Link | None]],
+        speak: Callable[[Wire], Awaitable[bool]],
         until: trio.CancelScope,
         *,
         notice: str,
         about: str,
-    ) -> Link | None:
-        """Speak until there is a link; None, with the socket closed, if there is to be none.
+    ) -> None:
+        """Run a handshake. Unless `speak` returns True, close the connection and log why.
 
-        Then the reason is logged. `speak` may put off the deadline of `until`.
+        `speak` may put off the deadline of `until`.
         """
-        link: Link | None = None
+        is_linked, failure = False, None
         wire: Wire | None = None
         try:
             with until:
                 try:
-                    if until in self._strangers:
-                        await socket.recv(1, trio.socket.MSG_PEEK)
-                        self._strangers[until] = True
-                    wire = await self._wrap(socket, tls)
-                    link = await speak(wire)
+                    wire = await self._wrap(connection, tls, until)
+                    is_linked = await speak(wire)
                 except Refused as refused:
                     if refused.by_peer:
                         self._warn(
@@ -478,17 +464,26 @@ class Peers:
                         assert wire is not None
                         await say_refused(wire, str(refused))
             if until.cancelled_caught and trio.current_time() >= until.deadline:
-                self._warn(notice, about, "the other side did not identify itself in time")
+                failure = "the other side did not identify itself in time"
         except TransportError as error:
-            self._warn(notice, about, str(error))
+            failure = str(error)
         except WIRE_ERRORS as error:
-            self._warn(notice, about, describe(error))
+            failure = describe(error)
         finally:
-            if link is None:
-                socket.close()
-        return link
+            if not is_linked:
+                connection.close()
+        # A tunnel is also tried to a node that has merely paused, and is dropped if that wakes up.
+        if failure is not None and not isinstance(connection, Tunnel):
+            self._warn(notice, about, failure)
 
-    async def _wrap(self, socket: trio.socket.SocketType, tls: ssl.SSLContext | None) -> Wire:
+    async def _wrap(
+        self, socket: Connection, tls: ssl.SSLContext | None, until: trio.CancelScope
+    ) -> Wire:
+        if isinstance(socket, Tunnel):
+            return socket
+        if until in self._strangers:
+            await socket.recv(1, trio.socket.MSG_PEEK)
+            self._strangers[until] = True
         if tls is not None:
             return await secure(socket, tls, server_side=tls is self._server_tls)
         wire = plain(socket)
@@ -523,8 +518,20 @@ class Peers:
                     "each node its own node.name"
                 )
 
-    def _register(self, link: Link) -> None:
-        node, they = link.node, link.hello.identity
+    def _register(self, wire: Wire, hello: Hello, *, dial: int, welcome: bytes = b"") -> None:
+        assert self._nursery is not None, "it makes links while it runs"
+        node, they = hello.identity.node, hello.identity
+        can_resume = min(they.newest_format, self._me.newest_format) >= RESUME_FORMAT
+        link = Link(
+            wire,
+            hello,
+            self._handlers,
+            self._config,
+            dial=dial,
+            can_resume=can_resume,
+            welcome=welcome,
+        )
+        self._nursery.start_soon(self._keep, link)
         if (old := self._links.get(node)) is not None:
             old.fail("a newer connection to the same node replaces this one")
             self._report_down(old)
@@ -543,8 +550,26 @@ class Peers:
                 "with": they.software,
             },
         )
+        self._note_route(link, None)
         for listener in self._up_listeners:
             listener(node)
+
+    def _resume(self, link: Link, wire: Wire, *, dial: int, welcome: bytes = b"") -> None:
+        via = link.via
+        link.resume(wire, dial=dial, welcome=welcome)
+        self._note_route(link, via)
+
+    def _note_route(self, link: Link, old_via: NodeId | None) -> None:
+        self._relays.announce()
+        if link.via is not None:
+            log.warning(
+                "the direct connection to another node doesn't work, so a third node relays it. "
+                "Check the network between the two nodes",
+                extra={"peer": link.node, "via": link.via},
+            )
+        elif old_via is not None:
+            self._notices.forget(f"dial {link.node}")
+            log.info("the direct connection to another node works again", extra={"peer": link.node})
 
     async def _keep(self, link: Link) -> None:
         try:
@@ -561,6 +586,8 @@ class Peers:
             return
         del self._links[node]
         self.up -= {node}
+        self._relays.link_down(node)
+        self._dialler.link_down()
         log.warning(
             "lost the connection to another node; trying to connect again",
             extra={"peer": node, "reason": link.failure},

@@ -220,8 +220,12 @@ class TlsWire:
                 await self._raw.send_all(data)
 
 
-async def connect(address: Address, sockets: Sockets = trio.socket) -> trio.socket.SocketType:
+async def connect(
+    address: Address, sockets: Sockets = trio.socket, *, timeout_s: float
+) -> trio.socket.SocketType:
     """Return a connected socket to the first of the host's addresses that answers.
+
+    timeout_s: for each address. Looking up the name may take as long as the resolver allows.
 
     Raises:
         OSError: none did, or the name is unknown; the last address's error.
@@ -231,7 +235,11 @@ async def connect(address: Address, sockets: Sockets = trio.socket) -> trio.sock
     for family, kind, protocol, _, target in found:
         socket = sockets.socket(family, kind, protocol)
         try:
-            await socket.connect(target)
+            with trio.fail_after(timeout_s):
+                await socket.connect(target)
+        except trio.TooSlowError:
+            socket.close()
+            failure = TimeoutError("no answer in time")
         except OSError as error:
             socket.close()
             failure = error
