@@ -152,6 +152,7 @@ class Links:
 
     def __init__(self) -> None:
         self.up: frozenset[int] = frozenset()
+        self.overdue: frozenset[int] = frozenset()
         self.full: set[int] = set()
         """Nodes to which too much is on its way."""
         self.sent: list[tuple[int, object]] = []
@@ -179,6 +180,12 @@ class Links:
 
     def on_down(self, handler: Callable[[NodeId], None]) -> None:
         self._down.append(handler)
+
+    def on_overdue(self, handler: Callable[[NodeId], None]) -> None:
+        """No node is ever overdue here."""
+
+    def identity(self, node: NodeId) -> None:
+        """The other nodes have none here."""
 
     def says(self, node: int, uid: int, *body: object) -> None:
         """Let the actor of queue `uid` on `node` say something to ours."""

@@ -50,6 +50,10 @@ __all__ = ["Peers"]
 log = logging.getLogger("leveret.transport")
 
 
+OVERDUE_TICKS = 3
+"""For how many ticks a node must be unresponsive to be overdue. A relay takes over sooner."""
+
+
 class Peers:
     """The links of one node to the other members of its cluster."""
 
@@ -80,6 +84,11 @@ class Peers:
             )
         self.up: frozenset[NodeId] = frozenset()
         """The nodes reported up and not yet down."""
+        self.overdue: frozenset[NodeId] = frozenset()
+        """The nodes that have been silent for about 2 s, while a majority responds. Their links may
+        still be up. Nodes that don't know `RESUME_FORMAT` are never overdue."""
+        self._unresponsive_ticks: dict[NodeId, int] = {}
+        self._overdue_listeners: list[Callable[[NodeId], None]] = []
         self._me = identity
         self._config = config or TransportConfig()
         self._party = Party(identity, credentials, make_nonce, self._config.hello_max_bytes)
@@ -134,6 +143,10 @@ class Peers:
     def on_down(self, handler: Callable[[NodeId], None]) -> None:
         """Call `handler(node)` whenever a link is gone (not when this node itself stops)."""
         self._down_listeners.append(handler)
+
+    def on_overdue(self, handler: Callable[[NodeId], None]) -> None:
+        """Call `handler(node)` whenever a node has been added to `overdue`."""
+        self._overdue_listeners.append(handler)
 
     def on_join(self, handler: JoinHandler, *, now: Callable[[], datetime]) -> None:
         """Let `await handler(request)` decide whether a newcomer becomes a member.
@@ -203,7 +216,7 @@ class Peers:
         """The nodes that are reached through a third node, each with that node."""
         return {node: link.via for node, link in self._links.items() if link.via is not None}
 
-    def is_responsive(self, node: NodeId) -> bool:
+    def _is_responsive(self, node: NodeId) -> bool:
         """Return whether `node` has a link that hasn't stalled."""
         link = self._links.get(node)
         return link is not None and not link.is_stalled
@@ -248,6 +261,7 @@ class Peers:
         self._members.pop(node, None)
         self._removed.add(node)
         self._incarnations.pop(node, None)
+        self._unresponsive_ticks.pop(node, None)
         if (link := self._links.get(node)) is not None:
             link.fail("the other node is no longer a member of the cluster")
         self._dialler.restart(node)
@@ -288,6 +302,21 @@ class Peers:
                 link.tick()
             self._relays.announce()
             self._dialler.tick(nursery)
+            self._find_overdue()
+
+    def _find_overdue(self) -> None:
+        ticks = self._unresponsive_ticks
+        for node in ticks:
+            ticks[node] = 0 if self._is_responsive(node) else ticks[node] + 1
+        overdue = frozenset(node for node in ticks if ticks[node] >= OVERDUE_TICKS)
+        if overdue and 2 * (1 + sum(map(self._is_responsive, self._members))) <= 1 + len(
+            self._members
+        ):
+            overdue = frozenset()
+        before, self.overdue = self.overdue, overdue
+        for node in sorted(overdue - before):
+            for listener in self._overdue_listeners:
+                listener(node)
 
     # The dialler's side
 
@@ -298,7 +327,7 @@ class Peers:
 
         def check(hello: Hello) -> None:
             self._check(hello)
-            if isinstance(connection, Tunnel) and self.is_responsive(node):
+            if isinstance(connection, Tunnel) and self._is_responsive(node):
                 raise ConnectionAbortedError("the link works again")
 
         async def speak(wire: Wire) -> bool:
@@ -538,6 +567,10 @@ class Peers:
         self._links[node] = link
         self._incarnations[node] = they.incarnation  # `_check` has seen that it is not older
         self.up |= {node}
+        self.overdue -= {node}
+        self._unresponsive_ticks.pop(node, None)
+        if can_resume:
+            self._unresponsive_ticks[node] = 0
         self._notices.forget(f"dial {node}")
         self._notices.forget(f"accept {link.remote.host}")
         log.info(

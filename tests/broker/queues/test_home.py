@@ -104,7 +104,8 @@ class Home:
     def __init__(self, *, is_up: bool = True) -> None:
         self.is_up = is_up
         self.sent: list[Apply] = []
-        self.log = AwayLog(7, 2, self.send, is_up=is_up)
+        self.is_overdue = False
+        self.log = AwayLog(7, 2, self.send, is_up=is_up, is_overdue=lambda: self.is_overdue)
 
     def send(self, node: int, message: Apply) -> bool:
         assert node == 2
@@ -177,3 +178,23 @@ def test_the_end_of_the_queue_answers_all_that_waits_for_its_home() -> None:
     home.log.dropped()
 
     assert replies == [machine.GONE] * 2
+
+
+def test_an_overdue_home_holds_up_only_messages_that_go_nowhere_else(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("leveret.broker.queues.logs.home.RELEASED_BYTES_MAX", 6)
+    home, only, shared = Home(), list[object](), list[object]()
+    home.log.submit(b"one", only.append)
+    home.log.submit_shared(b"two", shared.append)
+    assert [] == shared
+
+    home.is_overdue = True
+    home.log.release_waiting()
+    home.log.submit_shared(b"six", shared.append)
+    home.log.submit_shared(b"too much", shared.append)
+    assert ([], ["ok", "ok"]) == (only, shared)
+
+    for number in (1, 2, 3, 4):
+        home.log.answered(number, "ok")
+    assert (["ok"], ["ok"] * 3) == (only, shared)

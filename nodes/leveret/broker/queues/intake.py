@@ -14,6 +14,7 @@ from leveret.consensus import Unknown
 
 from .leader.burying import bury_refused
 from .leader.chores import PART_MAX
+from .logs.home import AwayLog
 from .messages import GoOn
 from .replicated import machine
 from .replicated.incoming import Origin
@@ -108,7 +109,11 @@ class Intake:
         # Only of one message: more would be many small entries instead of a large one.
         is_hasty = len(records) == 1 and (self.is_hasty or is_early)
         stored = partial(self._stored, runs)
-        self._log.submit(command, stored, is_hasty=is_hasty, is_early=is_early)
+        is_certain = limit is None and not runs[0].is_transfer
+        if isinstance(self._log, AwayLog) and is_certain and any(run.queues > 1 for run in runs):
+            self._log.submit_shared(command, stored)
+        else:
+            self._log.submit(command, stored, is_hasty=is_hasty, is_early=is_early)
 
     def _stored(self, runs: list[PublishRun], reply: object) -> None:
         features = self.features

@@ -53,6 +53,7 @@ class QueueLinks:
         links.on_message(CHANNEL, self._peer_says)
         links.on_up(self._link_up)
         links.on_down(self._link_down)
+        links.on_overdue(logs.release_waiting)
 
     def _peer_says(self, node: int, payload: object) -> None:
         match payload:

@@ -7,11 +7,12 @@ at home, over the link from elsewhere.  Nothing here survives the home node, by 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from leveret.broker.queues.protocol import Apply
-from leveret.broker.queues.replicated.machine import GONE, Effect, ShardMachine, mark
+from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine, mark
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import UNREACHABLE
 
@@ -19,6 +20,8 @@ SWEEP_ENTRIES: Final = 256
 """Entries are looked through for dead ones when so many came since, and as many as lived."""
 SWEEP_BYTES: Final = 4 << 20
 """Likewise when there may be so many dead bytes, and as many as live: an entry may be large."""
+RELEASED_BYTES_MAX: Final = 64 << 20
+"""Of the messages that wait for a queue's home node without their publishers."""
 
 
 class HomeLog:
@@ -50,6 +53,15 @@ class HomeLog:
         """What was dead and could not be swept: something else in its entry lived."""
         self._settled_at_sweep = 0
         self._applied = applied
+        self._last_commands: dict[int, tuple[int, int]] = {}
+
+    def is_new(self, node: int, boot: int, number: int) -> bool:
+        """Note a command of another node; return False if that node has sent it before."""
+        last_boot, last_number = self._last_commands.get(node, (0, 0))
+        if boot == last_boot and number <= last_number:
+            return False
+        self._last_commands[node] = boot, number
+        return True
 
     def submit(
         self,
@@ -114,12 +126,15 @@ def _settled(state: QueueState) -> int:
     return state.next - 1 - state.live
 
 
-class _Waiting(NamedTuple):
+@dataclass(slots=True)
+class _Waiting:
     """A command that the home node has not answered."""
 
     command: bytes
     done: Callable[[object], None]
     is_urgent: bool
+    may_release: bool = False
+    is_released: bool = False
 
 
 class AwayLog:
@@ -127,6 +142,9 @@ class AwayLog:
 
     While the home has no link nobody knows whether it comes back or is given up, with its queues:
     what is submitted waits until it does, or until the queue is deleted.
+
+    A message that also goes to other queues must not hold up their confirms for so long. So once
+    the home is overdue, its publisher is released, and the message waits without it.
     """
 
     is_durable = is_next = False
@@ -140,8 +158,13 @@ class AwayLog:
         send: Callable[[int, Apply], bool],
         *,
         is_up: bool,
+        is_overdue: Callable[[], bool],
     ) -> None:
         self.home = home
+        self._is_overdue = is_overdue
+        self._released_bytes = 0
+        self._resend: dict[int, _Waiting] = {}
+        """Released messages that went over a link that broke. The home skips those it has."""
         self._send = send
         self._sent: dict[int, _Waiting] = {}
         self._held: list[_Waiting] = []
@@ -165,6 +188,29 @@ class AwayLog:
         del is_hasty, is_early
         self._submit(_Waiting(command, done, is_urgent))
 
+    def submit_shared(self, command: bytes, done: Callable[[object], None]) -> None:
+        """Submit messages that also go to other queues; `done` needn't wait for an overdue home."""
+        waiting = _Waiting(command, done, is_urgent=True, may_release=True)
+        self._submit(waiting)
+        if self._is_overdue():
+            self._release(waiting)
+
+    def release_waiting(self) -> None:
+        """Note that the home has become overdue."""
+        for waiting in [*self._sent.values(), *self._held]:
+            if waiting.may_release and not waiting.is_released:
+                self._release(waiting)
+
+    def _release(self, waiting: _Waiting) -> None:
+        if self._released_bytes < RELEASED_BYTES_MAX:
+            size = len(waiting.command)
+            self._released_bytes += size
+            done, waiting.done, waiting.is_released = waiting.done, partial(self._free, size), True
+            done(OK)
+
+    def _free(self, size: int, _reply: object) -> None:
+        self._released_bytes -= size
+
     def _submit(self, waiting: _Waiting) -> None:
         self._number += 1
         if not self._held and self._send(self.home, Apply(self._number, waiting.command)):
@@ -181,12 +227,16 @@ class AwayLog:
     def link_changed(self, *, is_up: bool) -> None:
         """Note that the home node's link is there or not."""
         self.leader = self.home if is_up else None
-        sent, self._sent = list(self._sent.values()), {}
+        self._resend |= {n: waiting for n, waiting in self._sent.items() if waiting.is_released}
+        sent, self._sent = [w for w in self._sent.values() if not w.is_released], {}
         self._in_doubt += [waiting.done for waiting in sent if waiting.is_urgent]
         held = [waiting for waiting in sent if not waiting.is_urgent] + self._held
         self._held = [] if is_up else held
         if not is_up:
             return
+        self._sent, self._resend = self._resend, {}
+        for number, waiting in self._sent.items():
+            self._send(self.home, Apply(number, waiting.command))
         if self._in_doubt:
             in_doubt, self._in_doubt = self._in_doubt, []
             self.submit(self._question, partial(_tell_doubtful, in_doubt))

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from functools import partial
 
 from leveret.broker.queues.protocol import Applied, Apply
-from leveret.broker.queues.replicated.machine import GONE, Effect, ShardMachine
+from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import QueueLog
 from leveret.catalog.model import Queue
-from leveret.transport import Peers
+from leveret.transport import NodeId, Peers
 
 from .home import AwayLog, HomeLog
 from .shard import ReplicatedGroup, Shard
@@ -83,6 +83,7 @@ class QueueLogs:
             queue.home,
             lambda node, command: self._send(node, queue.uid, command),
             is_up=queue.home in self._links.up,
+            is_overdue=lambda: queue.home in self._links.overdue,
         )
 
     def is_home(self, queue: Queue) -> bool:
@@ -125,7 +126,11 @@ class QueueLogs:
         elif not isinstance(log, HomeLog):
             self._send(node, uid, Applied(said.number, GONE))
         elif isinstance(said.command, bytes):
-            log.submit(said.command, partial(self._reply, node, uid, said.number))
+            sender = self._links.identity(NodeId(node))
+            if sender is None or log.is_new(node, sender.boot, said.number):
+                log.submit(said.command, partial(self._reply, node, uid, said.number))
+            else:
+                self._reply(node, uid, said.number, OK)
 
     def _reply(self, node: int, uid: int, number: int, reply: object) -> None:
         self._send(node, uid, Applied(number, reply))
@@ -135,6 +140,12 @@ class QueueLogs:
         log = self._transient.get(uid)
         if isinstance(log, AwayLog) and log.home == node:
             log.link_changed(is_up=is_up)
+
+    def release_waiting(self, node: int) -> None:
+        """Let publishers go on that wait for queues on an overdue node, as far as they may."""
+        for log in list(self._transient.values()):
+            if isinstance(log, AwayLog) and log.home == node:
+                log.release_waiting()
 
     def end(self, uid: int) -> None:
         """Forget the log of a transient queue, which is deleted."""
