@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from leveret.broker.connections.sockets import keep_alive
 from leveret.node.configuration.sections import NodeConfig
 from leveret.transport.identity import Address
 
@@ -84,7 +85,8 @@ def _listen(family: int, host: str, port: int, *, is_shared: bool) -> socket.soc
         reuse_port=is_shared,
         dualstack_ipv6=takes_both,
     )
-    if sys.platform == "linux":  # what is accepted inherits it
+    keep_alive(listening)  # what is accepted inherits it
+    if sys.platform == "linux":  # likewise
         unread_ms = round(UNREAD_S * 1000)
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, unread_ms)
     return listening

@@ -22,6 +22,17 @@ LINGER_S: Final = 2.0
 GONE: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 """What a stream raises when the other side is gone."""
 
+KEEP_ALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPALIVE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
+"""A vanished client is noticed after two minutes. On macOS, TCP_KEEPIDLE is TCP_KEEPALIVE."""
+
+
+def keep_alive(client: socket.socket | trio.socket.SocketType) -> None:
+    """Turn on TCP keep-alive, without which a vanished client could hold its messages forever."""
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEP_ALIVE.items():
+        if hasattr(socket, name):
+            client.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
 
 class ByteStream(Protocol):
     """A connected socket, plain or TLS."""
@@ -60,6 +71,7 @@ class TcpStream:
         self.send_now = partial(send_now, client)
         self.receive = partial(receive, client)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        keep_alive(client)
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send all of `data`; a checkpoint only if it waits."""
@@ -86,6 +98,7 @@ class TlsStream:
 
     def __init__(self, client: trio.socket.SocketType, context: ssl.SSLContext) -> None:
         self._client = client
+        keep_alive(client)
         self._stream = trio.SSLStream(
             trio.SocketStream(client), context, server_side=True, https_compatible=True
         )
