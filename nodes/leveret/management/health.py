@@ -109,7 +109,13 @@ async def check_local_alarms(call: Call) -> object:
 async def check_service(call: Call) -> object:
     """Check that the node serves clients. This call is for load balancers, and needs no login."""
     told = await call.ask(health)
-    return OK if told.phase == "serving" else _failed(f"the node is {told.phase}")
+    if told.phase != "serving":
+        return _failed(f"the node is {told.phase}")
+    if told.is_disk_slow:
+        return _failed("the node's disk hangs or is very slow")
+    if not told.has_majority:
+        return _failed("the node cannot reach a majority of the cluster's nodes")
+    return OK
 
 
 @route(f"{CHECKS}/below-node-connection-limit", is_open=True)

@@ -101,6 +101,11 @@ def _gauges(node: NodeDescribed) -> Numbers:
             0 < most <= node.descriptors,
             "All descriptors are in use",
         ),
+        "leveret_disk_slow": (status.is_disk_slow, "The disk hangs or is very slow"),
+        "leveret_relayed_links": (
+            len(status.relayed),
+            "Nodes that this node reaches only through a third node",
+        ),
         "leveret_journal_full_segments_bytes": (node.journal_bytes, "Journal on disk"),
         "leveret_event_loop_tasks": (node.tasks, "Tasks of the event loop"),
     }

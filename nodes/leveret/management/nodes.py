@@ -147,6 +147,8 @@ def _node(node: NodeDescribed) -> Shown:
         "contexts": contexts_of(node),
         "raft": [_group(group) for group in status.groups],
         "copies_wait": status.copies_wait,
+        "disk_slow": status.is_disk_slow,
+        "relayed": status.relayed,
     }
 
 

@@ -80,7 +80,8 @@ class Alarms:
         self._told = told
         self.reason: str | None = None
         """Why publishers are held back, as told last; None: they are not."""
-        self._is_cut_off = False
+        self.is_cut_off = False
+        """This node has lost the majority."""
         self._low: dict[str, set[int]] = {reason: set() for reason in _TITLES}
         """Nodes that are low on something, by the reason."""
         peers.on_message(CHANNEL, self._heard)
@@ -122,7 +123,7 @@ class Alarms:
     def raised(self) -> list[Raised]:
         """Return the alarms that this node knows of."""
         raised = [Raised(node, reason) for reason, low in self._low.items() for node in sorted(low)]
-        return [*raised, Raised(self._node, NO_MAJORITY)] if self._is_cut_off else raised
+        return [*raised, Raised(self._node, NO_MAJORITY)] if self.is_cut_off else raised
 
     def texts(self) -> list[str]:
         """Return the same in words."""
@@ -158,11 +159,11 @@ class Alarms:
                     self._told(key, {"source": _TITLES[reason]})
             for peer in self._peers.up:
                 self._tell(peer)
-        if self._majority.is_lost() != self._is_cut_off:
-            self._is_cut_off = not self._is_cut_off
+        if self._majority.is_lost() != self.is_cut_off:
+            self.is_cut_off = not self.is_cut_off
             log.warning(
                 ("no majority of the cluster's nodes can be reached, so publishers have to wait")
-                if self._is_cut_off
+                if self.is_cut_off
                 else "a majority of the cluster's nodes can be reached again",
                 extra={"linked": sorted(self._peers.up)},
             )
@@ -197,7 +198,7 @@ class Alarms:
 
     def _tell_changed(self) -> None:
         reasons = [reason for reason, low in self._low.items() if low]
-        if self._is_cut_off:
+        if self.is_cut_off:
             reasons.append(NO_MAJORITY)
         reason = text_of(reasons)
         if reason != self.reason:

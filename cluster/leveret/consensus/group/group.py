@@ -206,6 +206,12 @@ class Group(Actor[GroupMessage]):
         self.wake()
         return is_begun
 
+    def step_down(self) -> None:
+        """Stop leading without a successor; the members then elect one."""
+        self.rouse()
+        self.member.engine.step_down()
+        self.wake()
+
     def lend(self, request: FetchState | FetchEntries) -> StatePart | EntriesPart | None:
         """Return a part of the newest snapshot, or of the log; None if there is none to be had."""
         self.rouse()  # with time it gives back what it keeps for this

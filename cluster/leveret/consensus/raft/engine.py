@@ -392,6 +392,11 @@ class Engine:
         self._is_due = True
         return True
 
+    def step_down(self) -> None:
+        """Stop leading, if this member leads."""
+        if self._core.is_leader:
+            self._core.step_down()
+
     # Work and output.
 
     @property

@@ -414,6 +414,10 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             return True
         return self.core.leader is not None and self._elections.hears_leader(self.core.now_s)
 
+    def _is_syncing_vote(self) -> bool:
+        """Whether a vote waits for the disk. If disks are slow, elections must wait for it."""
+        return any(isinstance(message, Vote | VoteRequest) for _, _, message in self.held)
+
     def _receive_pre_vote_request(self, peer: NodeId, message: PreVoteRequest) -> None:
         core, last = self.core, self._log.last_index
         theirs, ours = (message.last_term, message.last_index), (self._log.term_at(last), last)
@@ -421,6 +425,7 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             message.term > core.term
             and self.links.may_vote()
             and not self._is_sticky()
+            and not self._is_syncing_vote()
             and theirs >= ours
             # Of unequal logs one is refused already; of equal ones somebody has to go first.
             and (theirs > ours or self._elections.gives_way(peer, message.term, core.now_s))
@@ -434,7 +439,7 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
         now_s, elections = self.core.now_s, self._elections
         if self.core.is_leader or not self.links.has_vote:
             elections.postpone(now_s)
-        elif elections.is_due(now_s):
+        elif elections.is_due(now_s) and not self._is_syncing_vote():
             term, last = self.core.term + 1, self._log.last_index
             is_majority = elections.ask(now_s, term, self.links.configuration.voters)
             request = PreVoteRequest(term, last, self._log.term_at(last))

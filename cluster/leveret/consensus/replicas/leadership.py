@@ -1,18 +1,21 @@
 """Which groups a node leads: it takes its turn, gives work away, and hands all over at its end.
 
 Every group has one member whose turn it is to lead, by its placement or its number. That one asks
-for it, unless the work would be uneven by that (see `spreading`).
+for it, unless the work would be uneven by that (see `spreading`). A node whose disk is slow
+gives its groups to nodes with faster disks, and asks for none until its disk has recovered.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Sequence
 
 import trio
 
 from leveret.consensus.config import TRANSFER_LAG_MAX, ReplicasConfig
 from leveret.consensus.group.group import Group
+from leveret.consensus.replicas.disk_health import HANG_S, DiskHealth
 from leveret.consensus.replicas.spreading import Loads, is_much
 from leveret.transport import NodeId, Peers
 
@@ -23,6 +26,13 @@ LOADS = "loads"
 
 HAND_OVER_LOOK_S = 0.02
 """How often a node that hands over looks whether another one leads."""
+
+SLOW_GRACE_S = 0.15
+"""How long a node with a slow disk keeps its groups, to hear whether other disks are slow too."""
+
+RELAPSE_S = (30.0, 600.0)
+"""If a disk turns slow again, its node waits before it asks for groups. The time doubles with each
+relapse, up to the second value, and is forgotten after that long without one."""
 
 
 class Leadership:
@@ -38,6 +48,7 @@ class Leadership:
         node: NodeId,
         groups: Sequence[Group],
         peers: Peers,
+        disk: DiskHealth,
         *,
         placed: Callable[[int], Sequence[int] | None],
         leaving: Callable[[], Collection[NodeId]],
@@ -47,6 +58,11 @@ class Leadership:
         self._node = node
         self._groups = groups
         self._peers = peers
+        self._disk = disk
+        self._slow_since_s: float | None = None
+        self._slow_until_s = -math.inf
+        self._probation_s = 0.0
+        self._turns: dict[int, int] = {}
         self._placed = placed
         self._leaving = leaving
         self._full = full
@@ -84,20 +100,20 @@ class Leadership:
                         nursery.start_soon(self._hand_over, group)
 
     async def _hand_over(self, group: Group) -> None:
-        turn = group.number  # so that not one of the others gets all groups
         while group.leader is None or group.leader == self._node:
             if group.leader == self._node:
-                successor = self._successor(group, turn)
-                if successor is None:
+                linked = self._abreast(group, lag_max=None)
+                if not linked:
                     return
-                # False while one is under way; the next goes to another member.
-                turn += group.transfer(successor)
+                self._transfer(group, [n for n in linked if not self._disk.is_slow_on(n)] or linked)
             await trio.sleep(HAND_OVER_LOOK_S)
 
-    def _successor(self, group: Group, turn: int) -> NodeId | None:
-        """Return who could lead a group that is led here: one that keeps up, if any does."""
-        able = self._abreast(group) or self._abreast(group, lag_max=None)
-        return able[turn % len(able)] if able else None
+    def _transfer(self, group: Group, candidates: Sequence[NodeId]) -> None:
+        """Begin to hand a group over to one of `candidates`: one that keeps up, if any does."""
+        able = [node for node in self._abreast(group) if node in candidates] or candidates
+        turn = self._turns.get(group.number, group.number)  # so that not one node gets all groups
+        # False while one is under way; the next goes to another member.
+        self._turns[group.number] = turn + group.transfer(able[turn % len(able)])
 
     def _abreast(self, group: Group, *, lag_max: int | None = TRANSFER_LAG_MAX) -> list[NodeId]:
         """Return the other voters of a group that is led here, as far as linked and not behind."""
@@ -106,6 +122,34 @@ class Leadership:
         return [node for node in linked if lag_max is None or peers[node].lag <= lag_max]
 
     # Until then.
+
+    def tick(self, now_s: float) -> None:
+        """Watch the disk, and give up this node's groups while it is slow."""
+        self._disk.tick(now_s)
+        if not self._disk.is_slow:
+            self._slow_since_s = None
+            return
+        if self._slow_since_s is None:
+            least_s, most_s = RELAPSE_S
+            is_relapse = now_s < self._slow_until_s + self._probation_s + most_s
+            self._probation_s = min(max(2 * self._probation_s, least_s), most_s) * is_relapse
+            self._slow_since_s = now_s
+        self._slow_until_s = now_s
+        if now_s - self._slow_since_s >= SLOW_GRACE_S:
+            for group in self._groups:
+                if group.leader == self._node:
+                    self._give_up(group)
+
+    def _give_up(self, group: Group) -> None:
+        """Let another node lead a group, if a majority of faster disks can do without this one."""
+        members = group.configuration
+        faster = sorted(filter(self._disk.is_faster_on, self._peers.up & members.voters.keys()))
+        if not members.is_majority(len(faster)):
+            return
+        if group.is_leader:
+            self._transfer(group, faster)
+        elif self._disk.sync_s >= HANG_S:
+            group.step_down()  # it can't hand over before its first entry is on its disk
 
     async def spread(self) -> None:
         """Seek to lead what is this node's turn, and give away what is too much for it."""
@@ -118,6 +162,8 @@ class Leadership:
             if self._node in self._leaving():
                 continue
             self._relieve(now_s)
+            if self._disk.is_slow or now_s < self._slow_until_s + self._probation_s:
+                continue
             for group in self._groups:
                 if self._is_to_ask(group, now_s) and group.member.seek_leadership():
                     self._asked_s[group.number] = now_s
@@ -146,7 +192,7 @@ class Leadership:
             self._peers.send(node, LOADS, int(load))
         if now_s - self._relieved_s < self._config.spread_retry_s:
             return
-        spared = {*self._leaving(), *self._full()}
+        spared = {*self._leaving(), *self._full(), *filter(self._disk.is_slow_on, self._peers.up)}
         able = {
             group.number: [node for node in self._abreast(group) if node not in spared]
             for group in self._groups

@@ -39,6 +39,7 @@ from leveret.consensus.messages import (
     to_wire,
 )
 from leveret.consensus.raft.vouching import Vouching
+from leveret.consensus.replicas.disk_health import DiskHealth
 from leveret.consensus.replicas.leadership import Leadership
 from leveret.consensus.replicas.moving import Newcomers
 from leveret.consensus.replicas.saving import Saving, Store
@@ -153,10 +154,12 @@ class Replicas:
             for number, machine in enumerate(machines)
         )
         self.groups = tuple(Group(member, self._vouching) for member in members)
+        self.disk_health = DiskHealth(journal, peers, tick_s=self._config.tick_s)
         self._leadership = Leadership(
             node,
             self.groups,
             peers,
+            self.disk_health,
             placed=placed,
             leaving=lambda: self.leaving,
             full=lambda: self.full,
@@ -448,6 +451,7 @@ class Replicas:
                 self._peers.send(node, BEATS, tuple(gathered))
             for node, beat in self._vouching.tick(trio.current_time()):
                 self._peers.send(node, NODE_BEATS, beat)
+            self._leadership.tick(trio.current_time())
             await trio.sleep(self._config.tick_s)
 
     def _greet_again(self) -> None:

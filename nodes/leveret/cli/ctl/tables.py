@@ -63,10 +63,12 @@ def node_table(status: NodeStatus) -> None:
         *_optional("Streams", _places(status.stream, status.stream_tls)),
         ("nodes", status.peers or "none, this is a single node"),
         ("linked to", _numbers(status.linked)),
+        *_optional("relayed", ", ".join(f"{n} through {via}" for n, via in status.relayed.items())),
         ("leads groups", _numbers(led)),
         ("alarms", Text(", ".join(status.alarms), style="red") if status.alarms else "none"),
         ("memory", _memory(status)),
         ("disk", f"{bytes_text(status.disk_free_bytes)} free"),
+        *_optional("disk speed", "hangs or is very slow" if status.is_disk_slow else ""),
         ("disk alarm", f"below {bytes_text(status.disk_free_limit_bytes)} free"),
         ("connections", count_text(status.connections)),
         ("queues", f"{count_text(status.queues)} in the cluster"),
@@ -107,6 +109,11 @@ def cluster_tables(status: ClusterStatus) -> None:
             node.version or "",
         )
     console.print(nodes)
+    for node in status.nodes:
+        for other, via in node.relayed.items():
+            if node.name < other:
+                text = f"{node.name} reaches {other} only through {via}. Check their network."
+                console.print(Text(visible(text), style="yellow"))
     console.print(_format(status))
     if put_aside := max((node.put_aside for node in status.nodes), default=0):
         console.print(Text(_put_aside(put_aside), style="red"))
@@ -190,6 +197,8 @@ def _memory(status: NodeStatus) -> str:
 def _state(node: NodeSeen) -> Text:
     if not node.is_up:
         return Text("down", style="red")
+    if node.is_disk_slow:
+        return Text("slow disk", style="red")
     return _phase(node.phase) if node.phase else Text("silent", style="yellow")
 
 

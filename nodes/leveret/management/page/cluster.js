@@ -42,7 +42,8 @@ function Node({ of, mayRemove }) {
   return html`<section class="card"><h2><${Name} of=${of.name} />
       ${isLeader && html` <${Badge} kind="good" title="This node leads the catalog, which has the queues, exchanges and users">leader</${Badge}>`}
       ${of.mem_alarm && html` <${Badge} kind="bad">short of memory</${Badge}>`}
-      ${of.disk_free_alarm && html` <${Badge} kind="bad">short of disk</${Badge}>`}</h2>
+      ${of.disk_free_alarm && html` <${Badge} kind="bad">short of disk</${Badge}>`}
+      ${of.disk_slow && html` <${Badge} kind="bad">slow disk</${Badge}>`}</h2>
     <${Facts} of=${[
       ["Leads", `${led.length} of ${count(of.raft.length, "group")}`],
       ["Connections", number(of.sockets_used)],

@@ -35,7 +35,7 @@ export function Health({ nodes }) {
   return html`<${Answer} of=${nodes}>${(all) => {
     const running = all.filter((node) => node.running);
     const leader = running.find((node) => node.raft.some((one) => one.group === 0 && one.role === "leader"));
-    const alarms = all.filter((node) => node.mem_alarm || node.disk_free_alarm);
+    const alarms = all.filter((node) => node.mem_alarm || node.disk_free_alarm || node.disk_slow);
     const isWell = running.length === all.length && leader && !alarms.length;
     const hasMajority = running.length > all.length / 2;
     const nodesUp = running.length === all.length ? `${count(all.length, "node")} running` : `${running.length} of ${count(all.length, "node")} running`;
@@ -52,7 +52,7 @@ export function Health({ nodes }) {
 const NODES = [
   { name: "Node", show: (node) => html`<${Name} of=${node.name} />${!node.running && html` <${Badge} kind="bad">does not answer</${Badge}>`}` },
   { name: "Memory", show: (node) => node.running && html`${node.mem_limit > 0 && html`<progress max=${node.mem_limit} value=${node.mem_used} aria-label=${`Memory of ${node.name}`} /> `}${node.mem_used ? size(node.mem_used) : "unknown"}${node.mem_limit > 0 && ` of ${size(node.mem_limit)}`} ${node.mem_alarm && html`<${Badge} kind="bad">too much</${Badge}>`}` },
-  { name: "Free disk space", show: (node) => node.running && html`${size(node.disk_free)} ${node.disk_free_alarm && html`<${Badge} kind="bad">too little</${Badge}>`}` },
+  { name: "Free disk space", show: (node) => node.running && html`${size(node.disk_free)} ${node.disk_free_alarm && html`<${Badge} kind="bad">too little</${Badge}>`} ${node.disk_slow && html`<${Badge} kind="bad">slow disk</${Badge}>`}` },
   { name: "Connections", isNumber: true, isMinor: true, show: (node) => number(node.sockets_used) },
   { name: "Running for", isMinor: true, show: (node) => node.running && duration(node.uptime) },
 ];
@@ -116,6 +116,10 @@ function troublesOfNodes(nodes) {
     if (!node.running) found.push([node.name, say`Node ${node.name} does not answer. Start it again. The cluster works as long as more than half of its nodes run.`]);
     if (node.mem_alarm) found.push([`${node.name} memory`, say`${node.name} is short of memory, so publishers have to wait until consumers catch up.`]);
     if (node.disk_free_alarm) found.push([`${node.name} disk`, say`${node.name} is short of disk space, so publishers have to wait until some is free again.`]);
+    if (node.disk_slow) found.push([`${node.name} slow`, say`The disk of ${node.name} hangs or is very slow. Nodes with faster disks lead its queues until it recovers.`]);
+    for (const [other, via] of Object.entries(node.relayed)) {
+      if (node.name < other) found.push([`${node.name} ${other}`, say`${node.name} reaches ${other} only through ${via}. Check the network between the two.`]);
+    }
   }
   return found;
 }

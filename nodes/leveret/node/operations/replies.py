@@ -140,6 +140,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     stomp_tls: list[str] = []
     stream: list[str] = []
     stream_tls: list[str] = []
+    is_disk_slow: bool = False
+    relayed: dict[str, str] = {}
+    """The names of the nodes that it reaches only through a third node, each with that node's."""
 
 
 class NodeSeen(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,6 +164,9 @@ class NodeSeen(msgspec.Struct, frozen=True, kw_only=True):
     """Likewise; None if nobody knows."""
     put_aside: int = 0
     """How many commands it keeps that no node can carry out."""
+    is_disk_slow: bool = False
+    relayed: dict[str, str] = {}
+    """As in `NodeStatus`."""
 
 
 class MemberSeen(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,6 +25,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within 4 hours"
+      - alert: LeveretDiskIsSlow
+        expr: leveret_disk_slow > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs or is very slow"
+          description: Nodes with faster disks lead its queues. Check the disk, and what else uses it.
+      - alert: LeveretLinkIsRelayed
+        expr: leveret_relayed_links > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches another node only through a third one"
+          description: "`leveret ctl cluster status` names the nodes. Check the network between them."
       - alert: LeveretFewFileDescriptors
         expr: rabbitmq_process_open_fds / rabbitmq_process_max_fds > 0.8
         for: 5m

@@ -79,7 +79,17 @@ async def status(parts: NodeParts) -> NodeStatus:
         newest_format=me.newest_format,
         management=list(endpoints.management),
         put_aside=list(parts.aside.names),
+        is_disk_slow=parts.replicas.disk_health.is_slow,
+        relayed={
+            _name(parts, node): _name(parts, via)
+            for node, via in sorted(parts.peers.relayed.items())
+        },
     )
+
+
+def _name(parts: NodeParts, node: int) -> str:
+    known = parts.catalog.model.node(node)
+    return str(node) if known is None else known.name
 
 
 def _group(status: GroupStatus) -> GroupHere:
@@ -120,6 +130,8 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     stomp_tls: list[str] = []
     stream: list[str] = []
     stream_tls: list[str] = []
+    is_disk_slow: bool = False
+    has_majority: bool = True
 
 
 @operation(right=MANAGEMENT)
@@ -140,6 +152,8 @@ async def health(parts: NodeParts) -> NodeHealth:
         stream=[str(address) for address in parts.endpoints.stream],
         stream_tls=[str(address) for address in parts.endpoints.stream_tls],
         management=list(parts.endpoints.management),
+        is_disk_slow=parts.replicas.disk_health.is_slow,
+        has_majority=not parts.alarms.is_cut_off,
         critical_groups=[
             group
             for group, members in voters.items()
@@ -177,9 +191,8 @@ async def alarms(parts: NodeParts) -> list[AlarmSeen]:
       leveret ctl alarms
       leveret ctl alarms --json
     """
-    names = {node.id: node.name for node in parts.catalog.model.nodes()}
     return [
-        AlarmSeen(node=names.get(alarm.node, str(alarm.node)), reason=alarm.reason)
+        AlarmSeen(node=_name(parts, alarm.node), reason=alarm.reason)
         for alarm in parts.alarms.raised()
     ]
 

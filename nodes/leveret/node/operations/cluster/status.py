@@ -94,6 +94,8 @@ def _node_seen(
         leads=leads,
         newest_format=newest_format,
         put_aside=len(told.put_aside) if told else 0,
+        is_disk_slow=told is not None and told.is_disk_slow,
+        relayed=told.relayed if told else {},
     )
 
 
