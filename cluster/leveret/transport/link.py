@@ -31,7 +31,6 @@ from leveret.actors import this_turn
 from . import envelope
 from .errors import EnvelopeError
 from .opening import REFUSED, read_exactly, refusal, say_refused
-from .relay import Tunnel
 from .wire import WIRE_ERRORS, describe
 
 if TYPE_CHECKING:
@@ -103,7 +102,7 @@ class Link:
     ) -> None:
         self.dial = dial
         self.session = dial if can_resume else 0
-        self.via = wire.via if isinstance(wire, Tunnel) else None
+        self.via: NodeId | None = wire.via
         self.hello = hello
         self.node: NodeId = hello.identity.node
         self.remote: Address = wire.remote
@@ -162,7 +161,7 @@ class Link:
             self._next[0].close()
         self._next = wire, welcome
         self.dial = dial
-        self.via = wire.via if isinstance(wire, Tunnel) else None
+        self.via = wire.via
         self._silent_ticks = self._stale_ticks = 0
         self._has_stale_ack = False
         self._scope.cancel()

@@ -40,7 +40,8 @@ class Tunnel:
     def __init__(
         self, relay: Link, node: NodeId, number: int, on_close: Callable[[], object]
     ) -> None:
-        self.node, self.via = node, relay.node
+        self.node = node
+        self.via: NodeId | None = relay.node
         self.route = f"node {node} through node {relay.node}"
         self.remote: Address = relay.remote
         self._relay = relay

@@ -53,6 +53,8 @@ class Wire(Protocol):
     peer_certificate: bytes | None
     """The other side's certificate (DER), verified or not; None without one."""
     is_tls: bool
+    via: NodeId | None
+    """The node that relays the connection; None if it is direct."""
 
     async def receive(self, max_bytes: int, /) -> bytes:
         """Return some bytes, at most `max_bytes`; empty at the end. A checkpoint."""
@@ -79,6 +81,7 @@ class PlainWire:
     """The socket as it is."""
 
     is_tls = False
+    via: NodeId | None = None
     certified: tuple[str, NodeId] | None = None
     peer_certificate: bytes | None = None
 
@@ -109,6 +112,7 @@ class TlsWire:
     """A socket under TLS; `handshake` comes first."""
 
     is_tls = True
+    via: NodeId | None = None
 
     def __init__(
         self,
