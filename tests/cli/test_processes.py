@@ -38,9 +38,13 @@ def node(
 async def running(node: Processes) -> AsyncIterator[None]:
     """Run a node whose processes all serve; stop it at the end."""
     ready = trio.Event()
+
+    async def on_ready() -> None:
+        ready.set()
+
     with trio.fail_after(WITHIN_S):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.run, ready.set)
+            nursery.start_soon(node.run, on_ready)
             await ready.wait()
             yield
             nursery.cancel_scope.cancel()

@@ -160,7 +160,11 @@ def _config_of_process(config: NodeConfig, number: int) -> NodeConfig:
         raise failure_of(error, config) from error
 
 
-def _welcome_of_processes(config: NodeConfig, processes: Sequence[int]) -> str:
+def _welcome_of_processes(
+    config: NodeConfig,
+    processes: Sequence[int],
+    has_guest: bool,  # noqa: FBT001 - a callback
+) -> str:
     """Return what people read when all processes of a node serve: where it is, as one."""
     amqp, management = config.amqp, config.management
     first = membership_in(config.node.data_dir)
@@ -185,6 +189,7 @@ def _welcome_of_processes(config: NodeConfig, processes: Sequence[int]) -> str:
         ),
         peers=None if first is None else first.listen,
         member=first,
+        has_guest=has_guest,
     )
     return node_welcome(config, endpoints, version=version(), pid=os.getpid(), processes=processes)
 

@@ -96,7 +96,7 @@ class Processes:
             for number in which
         ]
 
-    async def run(self, on_ready: Callable[[], None]) -> None:
+    async def run(self, on_ready: Callable[[], Awaitable[None]]) -> None:
         """Run all of them until cancelled, then stop them; ends by itself when all have left.
 
         on_ready: called once, when all serve.
@@ -128,7 +128,7 @@ class Processes:
             if member.process is not None:
                 member.process.kill()
 
-    async def _watch(self, on_ready: Callable[[], None]) -> None:
+    async def _watch(self, on_ready: Callable[[], Awaitable[None]]) -> None:
         is_ready = False
         while self.members:
             for member in list(self.members):
@@ -147,7 +147,7 @@ class Processes:
                     member.launch(self._command(member.number), keeps=self._keeps)
             if not is_ready and all(member.state is State.UP for member in self.members):
                 is_ready = True
-                on_ready()
+                await on_ready()
             await trio.sleep(POLL_S)
 
     def _may_start(self, member: Member) -> bool:
@@ -245,6 +245,13 @@ class Processes:
         return not waiting.cancelled_caught
 
 
+async def _has_guest(member: Member) -> bool:
+    with contextlib.suppress(Failure):
+        users = await ask_node(member.folder, "list_users", list[dict[str, object]])
+        return any(one["user"] == "guest" for one in users)
+    return True
+
+
 async def _serves(member: Member) -> bool:
     with trio.move_on_after(ANSWER_WITHIN_S), contextlib.suppress(Failure):
         status = await ask_node(member.folder, "status", NodeStatus)
@@ -257,13 +264,13 @@ def run_processes(
     *,
     command: Callable[[int, int], Sequence[str]],
     check: Callable[[], object],
-    welcome: Callable[[Sequence[int]], str],
+    welcome: Callable[[Sequence[int], bool], str],
 ) -> None:
     """Run a node of several processes until a signal stops it; SIGHUP starts each of them anew.
 
     command: the command line of a process, by its number and how many there are. check: reads the
         configuration that the processes would start with now. welcome: what people are told when
-        all serve, by the processes' ids.
+        all serve, by the processes' ids, and whether `guest` exists.
 
     Raises:
         Failure: it could not start, or failed later.
@@ -277,10 +284,10 @@ def run_processes(
                 config, which, command=lambda number: command(number, len(which)), keeps=[held]
             )
 
-            def on_ready() -> None:
+            async def on_ready() -> None:
                 if config.logging.format == "text":
                     pids = [member.pid for member in processes.members if member.pid is not None]
-                    click.echo(welcome(pids), err=True)
+                    click.echo(welcome(pids, await _has_guest(processes.members[0])), err=True)
 
             trio.run(_run, processes, config, check, on_ready)
     except TooFewProcesses as error:
@@ -314,7 +321,7 @@ async def _run(
     processes: Processes,
     config: NodeConfig,
     check: Callable[[], object],
-    on_ready: Callable[[], None],
+    on_ready: Callable[[], Awaitable[None]],
 ) -> None:
     token = trio.lowlevel.current_trio_token()
     within_s = config.node.stop_timeout_s + 2 * GRACE_S
