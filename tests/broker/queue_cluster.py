@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from random import Random
 from typing import Any, cast
+from weakref import WeakMethod
 
 from leveret.actors import Ref
 from leveret.broker.publishing.run import PublishRun
@@ -47,6 +48,7 @@ from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import Alarm, Desk
+from leveret.consensus import NEWEST_FORMAT
 from tests.broker.alone import Unrecorded
 from tests.support.links import carried
 
@@ -63,6 +65,9 @@ class Mailbox:
 
     def tell(self, message: object) -> None:
         self.queue.append(message)
+
+    def waiting(self) -> list[object]:
+        return list(self.queue)
 
 
 def run_now(coroutine: Coroutine[object, object, None]) -> None:
@@ -129,6 +134,11 @@ class Node:
         return memoryview(self.cluster.log[entry - 1][2])
 
     # QueueContext
+
+    is_draining = False
+
+    def format(self) -> int:
+        return NEWEST_FORMAT
 
     def is_congested(self, node: int) -> bool:
         return False
@@ -270,6 +280,7 @@ class Client:
             priority=0,
             stream=stream,
         )
+        self.consumer.holding = WeakMethod(self.held_by)
         self.held: dict[int, tuple[int, bytes]] = {}
         """By delivery tag: sequence number and body."""
         self.tag = 0
@@ -277,6 +288,10 @@ class Client:
         self.is_paused = False
         self.last_first: dict[int, int] = {}
         self.got_since = 0
+
+    def held_by(self, consumer: LocalConsumer) -> list[int]:
+        held = [sequence for sequence, _ in self.held.values()]
+        return held if consumer.got is None else [*held, consumer.got]
 
     def tell(self, message: object) -> None:
         self.node.mailbox.tell(message)
@@ -290,6 +305,8 @@ class Cluster:
         self.random = Random(seed)
         self.is_calm = is_calm
         self.limit_hits = 0.05
+        self.allows_repeats = True
+        """False: no client may get a message that a client holds or has acknowledged."""
         self.marks_exactly = False
         """A message is marked only if it was seen, or comes behind a later one."""
         self.marked_unseen = 0
@@ -436,7 +453,7 @@ class Cluster:
                 self.delivered(client, message)
             case LeaderChanged():
                 if not client.is_gone:
-                    held = [sequence for sequence, _ in client.held.values()]
+                    held = client.held_by(client.consumer)
                     client.tell(Attach(client.consumer, held, again=True))
                     if client.is_paused:
                         client.tell(Adjust(client.consumer, paused=True))
@@ -469,6 +486,10 @@ class Cluster:
             assert len(client.held) <= client.prefetch
 
     def saw(self, client: Client, sequence: int, body: bytes, *, redelivered: bool) -> None:
+        if not self.allows_repeats:
+            assert body not in self.acked, f"{body!r} came again after its acknowledgement"
+            held = (one for other in self.clients for _, one in other.held.values())
+            assert body not in held, f"{body!r} came again while a client held it"
         if not redelivered:
             assert body not in self.seen_fresh, f"{body!r} came twice, unmarked"
             self.seen_fresh.add(body)
@@ -492,7 +513,7 @@ class Cluster:
         assert result is not None
         if type(result).__name__ == "Error":
             return
-        got = result.unwrap()
+        got, client.consumer.got = result.unwrap(), None
         if got is not None and not client.is_gone:
             self.saw(client, got.sequence, bytes(got.record), redelivered=got.redelivered)
 
@@ -543,13 +564,13 @@ class Cluster:
                 self.connect(a, b)
         if self.leader is None:
             self.elect(1)
-        self.settle_down()
+        self.settle_down(passes_time=self.allows_repeats)
         for node in self.nodes.values():
             if node.view != (self.term, self.leader):
                 node.see(self.term, self.leader)
         self.settle_down()
 
-    def settle_down(self) -> None:
+    def settle_down(self, *, passes_time: bool = True) -> None:
         """Run until nothing moves any more."""
         is_moving = True
         while is_moving:
@@ -572,7 +593,7 @@ class Cluster:
                 while client.inbox.queue:
                     self.client_takes(client)
                     is_moving = True
-            if not is_moving and self.bells:
+            if passes_time and not is_moving and self.bells:
                 self.pass_time(max(min(bell.at_ms for bell in self.bells) - self.now_ms, 0))
                 is_moving = True
         self.take_confirms()

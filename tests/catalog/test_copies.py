@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -77,6 +78,19 @@ def test_a_copy_stays_with_a_node_that_is_away_until_somebody_can_take_it() -> N
     assert all(3 not in members for members in place(three, {1, 2, 4}, 3, away={3}).values())
     assert place({1: (1, 2, 3)}, {4, 5}, 3, full={4, 5}, away={1, 2, 3}) == {1: (1, 2, 3)}
     assert place({1: (3,)}, {1, 2}, 1, full={1, 2}, away={3}) == {1: (3,)}
+
+
+@pytest.mark.parametrize("count", [3, 4, 5, 7])
+def test_a_replacement_takes_the_replicas_of_the_lost_node_and_no_others(count: int) -> None:
+    nodes, lost, new = set(range(1, count + 1)), 2, count + 1
+    before = place(dict.fromkeys(range(1, 17), (1, 2, 3)), nodes, 3)
+
+    joined = place(before, {*nodes, new}, 3, down={lost}, full={lost})
+    removed = place(joined, {*nodes, new} - {lost}, 3)
+
+    assert any(new in members for members in joined.values())
+    for group, members in before.items():
+        assert set(members) - {lost} <= set(joined[group]) & set(removed[group])
 
 
 def test_a_full_node_gets_nothing_more() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.catalog.copies import is_replicated, pick_shard
+from leveret.catalog.copies import pick_shard
 
 
 def test_the_emptiest_shard_is_picked_and_the_lowest_of_equals() -> None:
@@ -13,10 +13,3 @@ def test_the_emptiest_shard_is_picked_and_the_lowest_of_equals() -> None:
 def test_a_near_shard_is_picked_only_if_no_other_shard_has_fewer_queues() -> None:
     assert pick_shard([1, 1, 1], near=(3,)) == 3
     assert pick_shard([1, 1, 2], near=(3,)) == 1
-
-
-def test_only_a_queue_that_nothing_takes_away_is_replicated() -> None:
-    assert is_replicated(durable=True, exclusive=False, auto_delete=False)
-    assert not is_replicated(durable=False, exclusive=False, auto_delete=False)
-    assert not is_replicated(durable=True, exclusive=True, auto_delete=False)
-    assert not is_replicated(durable=True, exclusive=False, auto_delete=True)

@@ -62,6 +62,25 @@ async def test_it_goes_on_when_its_node_is_killed(autojump_clock, backend):
         assert 0 == await left(group.url)
 
 
+@pytest.mark.parametrize("after_s", [0.1, 3])
+async def test_a_task_that_has_just_begun_goes_on_when_its_node_stops(autojump_clock, after_s):
+    runs = []
+    first, second = Process("first", runs), Process("second", runs)
+    async with cluster(3) as group, worker(first.app, group.urls[0]):
+        async with worker(second.app, group.urls[1], hostname="second@host") as other:
+            other.drop_queue("celery")
+            await trio.sleep(1)
+            await first.app.call_async(first.app.tasks["long"].s())
+            await trio.sleep(after_s)
+            first_worker_only = list(runs)
+            await other.add_queue(second.app.routes.queue("celery"))
+            await group.stop(1)
+            await trio.sleep(2 * LONG_S)
+
+        assert (["first"], ["first", "end"]) == (first_worker_only, runs)
+        assert 0 == await left(group.url)
+
+
 async def test_it_begins_again_when_its_worker_is_killed(autojump_clock):
     runs = []
     first, second = (Process(name, runs) for name in ("first", "second"))

@@ -153,6 +153,10 @@ class Ref(Generic[M_contra]):
         """Messages that wait now."""
         return len(self._queue)
 
+    def waiting(self) -> list[object]:
+        """Return the messages that wait now, and leave them in the mailbox."""
+        return list(self._queue)
+
     @property
     def is_closed(self) -> bool:
         """Whether it takes no more messages."""

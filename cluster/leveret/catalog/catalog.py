@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVar, cast
+from typing import Final, Protocol, TypeVar, cast
 
 import trio
 
-from leveret.catalog.commands import Command, Done, Event, Refusal, Restored, encode
+from leveret.catalog.commands import Command, Done, Event, Refusal, Restored, encode, in_format
 from leveret.catalog.everywhere import Everywhere, Progress
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, Entity, Model
-from leveret.consensus import Unknown
+from leveret.consensus import NEWEST_FORMAT, Unknown
 from leveret.transport import Peers
 
 E = TypeVar("E", bound=Entity)
+
+FORMAT_WITHIN_S: Final = 2.0
+FORMAT_POLL_S: Final = 0.05
 
 
 class CatalogGroup(Progress, Protocol):
@@ -62,6 +65,7 @@ class Catalog:
         self._is_barrier_under_way = False
         self._next_barrier: trio.Event | None = None
         """What those wait for who came while a barrier was under way: they share the next."""
+        self._may_wait_for_format = True
         group.on_applied(self._tell_listeners)
         self._everywhere = Everywhere(group, links)
 
@@ -80,6 +84,7 @@ class Catalog:
 
         Commands of this node are carried out in the order of their submission.
         """
+        command = in_format(command, self.model.format)
         try:
             encoded = encode(command)
         except UnicodeEncodeError:
@@ -117,6 +122,7 @@ class Catalog:
             replies.append(reply)
             answered.set()
 
+        await self.wait_for_format(command)
         self.submit(command, done)
         with trio.move_on_after(within_s):
             await answered.wait()
@@ -128,6 +134,19 @@ class Catalog:
         if isinstance(replies[0], Refusal):
             raise ChangeRefused(replies[0])
         return replies[0]
+
+    async def wait_for_format(self, command: Command[E]) -> None:
+        """Wait briefly if `command` does more in a newer format; otherwise not a checkpoint.
+
+        A new or upgraded cluster agrees on its format only just after its start. If it doesn't,
+        some member is older, and later commands don't wait.
+        """
+        needed = in_format(command, NEWEST_FORMAT).needs
+        if self._may_wait_for_format and needed > command.needs:
+            with trio.move_on_after(FORMAT_WITHIN_S):
+                while self.model.format < needed:  # noqa: ASYNC110 - there is no event for it
+                    await trio.sleep(FORMAT_POLL_S)
+            self._may_wait_for_format = False
 
     async def barrier(self, within_s: float) -> None:
         """Wait until the model holds all that was committed before the call; a checkpoint.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import reduce
 from operator import or_
-from typing import Annotated, Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, Generic, Literal, TypeAlias, TypeVar, cast
 
 import msgspec
 
@@ -405,6 +405,10 @@ class RehashPassword(Command[User], frozen=True, gc=False, tag=32):
     new: PasswordHash
 
 
+class DeclareAutoDeleteQueue(DeclareQueueNear, frozen=True, gc=False, tag=33):
+    """The same as `DeclareQueueNear`, but a durable auto-delete queue is replicated, too."""
+
+
 _NEEDS: Final[dict[type, int]] = {
     TellProgram: 2,
     SetParameter: 3,
@@ -415,6 +419,7 @@ _NEEDS: Final[dict[type, int]] = {
     GrowShards: 3,
     DeclareQueueNear: 4,
     RehashPassword: 5,
+    DeclareAutoDeleteQueue: 5,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]
@@ -501,6 +506,18 @@ _KINDS: Final = [
     and type(kind.__struct_config__.tag) is int
 ]
 _decoder: msgspec.msgpack.Decoder[AnyCommand] = msgspec.msgpack.Decoder(reduce(or_, _KINDS))
+
+
+def in_format(command: Command[E], agreed: int) -> Command[E]:
+    """Return the command that does what `command` means as well as format `agreed` allows."""
+    if (
+        isinstance(command, DeclareQueue)
+        and (command.durable and command.auto_delete and not command.exclusive)
+        and agreed >= _NEEDS[DeclareAutoDeleteQueue]
+    ):
+        fields: dict[str, Any] = {"shards": (), **msgspec.structs.asdict(command)}
+        return cast("Command[E]", DeclareAutoDeleteQueue(**fields))
+    return command
 
 
 def encode(command: Command[Entity]) -> bytes:

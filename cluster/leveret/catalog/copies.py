@@ -28,6 +28,7 @@ def place(
     places: Mapping[int, Sequence[str]] | None = None,
     full: Collection[int] = (),
     away: Collection[int] = (),
+    down: Collection[int] = (),
 ) -> Copies:
     """Return who is to have each group.
 
@@ -36,6 +37,8 @@ def place(
         all, the hosts before the zones. "", as of nodes that are left out: a place of its own.
     full: nodes that keep what they have and get nothing more.
     away: further nodes, whose copies others are to have; where nobody can, they stay.
+    down: those of `nodes` that aren't running. While there are any, only their replicas move to
+        even things out, because a new node is most likely meant to replace them.
 
     Otherwise no node has more than one copy more than another, the catalog's left aside, and none
     leads many more groups. What need not move stays.
@@ -44,7 +47,7 @@ def place(
     catalog = {group: here.pop(group) for group in [0] if group in here}
     numbers = {group: wanted_copies(group, len(nodes) + len(away), copies) for group in now}
     for placed in (catalog, here):
-        _improve(_Plan(placed, nodes, places or {}, full), numbers)
+        _improve(_Plan(placed, nodes, places or {}, full, down), numbers)
     everywhere = catalog | here
     for group, members in everywhere.items():
         others = [node for node in now[group] if node in away]
@@ -59,7 +62,7 @@ def _improve(plan: _Plan, numbers: Mapping[int, int]) -> None:
         while len(members) > number:
             gone = min(
                 members,
-                key=lambda node: (plan.cost(members, less=node), -plan.load[node], -node),
+                key=lambda n: (n not in plan.down, plan.cost(members, less=n), -plan.load[n], -n),
             )
             plan.change(group, gone, None)
         while len(members) < number:
@@ -84,11 +87,13 @@ class _Plan:
         nodes: Collection[int],
         places: Mapping[int, Sequence[str]],
         full: Collection[int],
+        down: Collection[int],
     ) -> None:
         self.placed = placed
         self.load = Counter(dict.fromkeys(nodes, 0))
         self.places = places
         self.full = full
+        self.down = down
         for members in placed.values():
             self.load.update(members)
 
@@ -124,16 +129,17 @@ class _Plan:
         """Return group, source and target of a move that is worth it, if there is one."""
         by_load = sorted(self.load, key=lambda node: (self.load[node], node))
         targets = [node for node in by_load if node not in self.full]
+        sources = [node for node in by_load if node in self.down or not self.down]
         if self.places:
             for group, members in self.placed.items():
                 cost = self.cost(members)
-                for source in [node for node in members if any(cost)]:
+                for source in [node for node in members if any(cost) and node in sources]:
                     for target in targets:
                         if target not in members and (
                             self.cost(members, less=source, more=target) < cost
                         ):
                             return group, source, target
-        for source in reversed(by_load):
+        for source in reversed(sources):
             for target in targets:
                 if self.load[source] - self.load[target] < 2:
                     break
@@ -160,15 +166,6 @@ def _with_leaders(placed: Mapping[int, Sequence[int]]) -> Copies:
                 copies[group] = (least, *(node for node in members if node != least))
                 is_uneven = True
     return copies
-
-
-def is_replicated(*, durable: bool, exclusive: bool, auto_delete: bool) -> bool:
-    """Say whether a queue so declared goes into a shard group.
-
-    The others go with a connection, a consumer or a node anyway,
-    so replication would only cost them a round of the cluster for each message.
-    """
-    return durable and not exclusive and not auto_delete
 
 
 def pick_shard(loads: Sequence[int], near: Sequence[int] = ()) -> int:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from leveret.catalog import commands as c
-from leveret.catalog.copies import is_replicated, pick_shard
+from leveret.catalog.copies import pick_shard
 from leveret.catalog.model import (
     EMPTY_TABLE,
     NO_LIMIT,
@@ -68,6 +68,7 @@ class CatalogMachine:
             c.Unbind: self._unbind,
             c.DeclareQueue: self._declare_queue,
             c.DeclareQueueNear: self._declare_queue,
+            c.DeclareAutoDeleteQueue: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
             c.RegisterNode: self._register_node,
             c.AdmitNode: self._admit_node,
@@ -473,9 +474,9 @@ class CatalogMachine:
         ):
             return c.Refusal("limit", "queue", command.name, command.vhost, vhost.queues_max)
         shard = 0
-        if is_replicated(
-            durable=command.durable, exclusive=command.exclusive, auto_delete=command.auto_delete
-        ):
+        # Before format 5, auto-delete queues were transient, and the older commands keep to that.
+        is_transient = command.auto_delete and not isinstance(command, c.DeclareAutoDeleteQueue)
+        if command.durable and not command.exclusive and not is_transient:
             shards = range(1, cluster.shards + 1)
             loads = [len(self.model.queues_in_shard(number)) for number in shards]
             near = command.shards if isinstance(command, c.DeclareQueueNear) else ()

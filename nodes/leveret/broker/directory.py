@@ -149,6 +149,11 @@ class Directory:
         self._failures: dict[int, QueueFailed] = {}
         """Why queues are put aside here, by uid."""
         self._consumer_number = 0
+        self.is_draining = False
+        """The node is about to stop; see `draining`."""
+        self.takes_confirmed_acks = True
+        self.confirmed_acks = 0
+        """Requests to confirm acknowledgements that wait for the log."""
         self.version = 0
         """Grows when an exchange went or a permission changed: what was checked for publishes
         must be checked again."""
@@ -295,6 +300,10 @@ class Directory:
         """Return all consumers of a queue on this node."""
         desk = self._desks.get(uid)
         return [] if desk is None else list(desk.consumers.values())
+
+    def desks(self) -> Collection[Desk]:
+        """Return the desks of all queues that have an actor here."""
+        return self._desks.values()
 
     def state(self, uid: int) -> QueueState | None:
         """Return this node's copy of a queue's state; None if it has none, or none yet."""

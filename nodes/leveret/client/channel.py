@@ -6,7 +6,7 @@ asked. A channel may be used by several tasks together.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -19,6 +19,7 @@ from leveret.amqp.fields import Value
 
 from . import tracing
 from .callbacks import check_sync
+from .core import confirmed_acks
 from .core.consumer import PREFETCH, consume_arguments
 from .core.content import Body, octets_of, template_of
 from .core.requests import REPLY_QUEUE, answer_to
@@ -381,6 +382,41 @@ class Channel(Declarations):
         answer = await self._done(partial(self._core.get, name_of(queue), no_ack=no_ack))
         assert answer is None or isinstance(answer, Message)
         return answer
+
+    async def ack_confirmed(self, messages: Sequence[Message]) -> list[bool | None]:
+        """Acknowledge messages of this channel, and wait until the broker has stored that.
+
+        Use this before work that must never be done twice. The result for each message is True if
+        the message is yours: it won't be delivered again, and no other consumer gets True for it.
+        It is False if the message is not yours, and None if the connection broke before the answer.
+        RabbitMQ confirms only that it has received the acknowledgements.
+
+        Example:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         queue = await channel.declare_queue(exclusive=True)
+            ...         await channel.publish(b"pay once", queue.name)
+            ...         print(await channel.ack_confirmed([await channel.get(queue)]))
+            >>> trio.run(main)
+            [True]
+        """
+        core = self._core
+        capabilities = self._connection._core.server_properties.get("capabilities")
+        is_supported = isinstance(capabilities, dict) and "confirmed_acks" in capabilities
+        results: dict[int, bool | None] = {}
+        for start in range(0, len(messages), confirmed_acks.TAGS_MAX):
+            life = core.settlements.life if core.settlements.is_live else object()
+            part = messages[start : start + confirmed_acks.TAGS_MAX]
+            open_ones = {id(message): message for message in part if message._life is life}
+            if open_ones:
+                results |= dict.fromkeys(open_ones)
+                with suppress(ClientError):
+                    sent = confirmed_acks.send(
+                        core, list(open_ones.values()), is_supported=is_supported
+                    )
+                    outcomes = confirmed_acks.outcomes(await wait_for(sent), len(open_ones))
+                    results.update(zip(open_ones, outcomes, strict=True))
+        return [results.pop(id(message), False) for message in messages]
 
     # Transactions
 

@@ -226,6 +226,17 @@ class Connection(Traffic):
         self._login = replace(self._login, password=secret)
         await wait_for(self._core.update_secret(secret, reason))
 
+    async def wait_interrupted(self) -> None:
+        """Wait until the connection next loses its node and begins to reconnect.
+
+        Example:
+            >>> async def watch(connection: Connection) -> None:
+            ...     while True:
+            ...         await connection.wait_interrupted()
+            ...         print("unacknowledged messages will be delivered again")
+        """
+        await wait_for(self._core.interrupted)
+
     def statistics(self) -> ConnectionStatistics:
         """Counters, and how the connection is now.
 

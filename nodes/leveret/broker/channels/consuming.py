@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from weakref import WeakMethod
 
 from leveret.amqp.delivery import Record, encode_get_ok, header_with_long
 from leveret.broker.queues.messages import Adjust, Attach, Credit, GiveBack, LocalConsumer, unseen
@@ -70,20 +71,27 @@ class Consuming:
 
     def leader_changed(self, uid: int, consumer: LocalConsumer) -> None:
         """Attach a consumer at its queue's new leader, with what it holds here."""
-        entry = self._entry(uid, consumer)
         settling = self._settling
-        if entry is None and consumer not in settling.leaving:
+        # Otherwise the leader would take these messages for ones that nobody has.
+        self.take_turns()
+        settling.settle_now()
+        if self._entry(uid, consumer) is None and consumer not in settling.leaving:
             return  # its `Detach` is on the way
-        held = [
-            unacked.sequence
-            for unacked in settling.unsettled()
-            if unacked.consumer is consumer and unacked.uid != NOWHERE
-        ]
-        if entry is not None:
-            held += [s for message in entry.early for s in message.sequences]
-        tell_queue(self._connection, uid, Attach(consumer, held, again=True))
+        tell_queue(self._connection, uid, Attach(consumer, self.held_by(consumer), again=True))
         if settling.sharing is not None and settling.sharing.is_closed(consumer):
             tell_queue(self._connection, uid, Adjust(consumer, paused=True))
+
+    def held_by(self, consumer: LocalConsumer) -> list[int]:
+        """Return the messages that the client has of a consumer, or is about to get."""
+        held = [
+            unacked.sequence
+            for unacked in self._settling.unsettled()
+            if unacked.consumer is consumer and unacked.uid != NOWHERE
+        ]
+        entry = self._consumers.get(consumer.tag or "")
+        if entry is not None and entry.consumer is consumer:
+            held += [sequence for message in entry.early for sequence in message.sequences]
+        return held if consumer.got is None else [*held, consumer.got]
 
     def forget(self, tag: str) -> None:
         """Take a consumer out; what the client holds of it can still be settled."""
@@ -299,13 +307,14 @@ class Consuming:
                 prefetch=0,
                 priority=0,
             )
+            consumer.holding = WeakMethod(self.held_by)
             entry = self.holders[uid, no_ack] = ConsumerEntry(uid, consumer, None, 0)
         return entry
 
     def write_got(self, entry: ConsumerEntry, got: Got) -> None:
         """Send the message that basic.get took."""
         self._tag += 1
-        no_ack = entry.consumer.no_ack
+        no_ack, entry.consumer.got = entry.consumer.no_ack, None
         self._counters.get(self._counts, entry.uid, redelivered=got.redelivered, no_ack=no_ack)
         if not no_ack:
             self._settling.unacked[self._tag] = Unacked(entry.uid, got.sequence, entry.consumer)

@@ -88,6 +88,24 @@ class Settling:
         self._check_end(end, taken)
         self._transaction.settlements.append(Settlement(end, dict(zip(tags, taken, strict=True))))
 
+    def take_confirmed(self, tags: Collection[int]) -> list[Unacked]:
+        """Acknowledge deliveries; the caller tells the queues, except for streams.
+
+        Raises:
+            AmqpError: 406, there is no such delivery.
+        """
+        self.settle_now()
+        if unknown := [tag for tag in tags if tag not in self.unacked]:
+            raise errors.precondition_failed(f"unknown delivery tag {unknown[0]}")
+        taken = [self.unacked.pop(tag) for tag in tags]
+        self._bring_to("ack", taken)
+        settled, self._to_settle = self._to_settle, {}
+        for uid, sequences in settled.items():
+            self._counters.settled += len(sequences)
+            if uid not in self._recorder.quiet:
+                self._recorder.settled(uid, self.client, "acknowledged", sequences)
+        return taken
+
     def recover(self) -> None:
         """Give all back that the client holds.
 

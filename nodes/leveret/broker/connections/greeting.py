@@ -22,6 +22,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "direct_reply_to": True,
     # Ours: see docs/reference/amqp.md.
     "publisher_deduplication": True,
+    "confirmed_acks": True,
 }
 
 ADDRESSES_OCTETS_MAX: Final = 2_048

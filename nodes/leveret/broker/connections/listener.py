@@ -17,6 +17,7 @@ from leveret.amqp.events import Event as ClientEvent
 from leveret.broker.clients.flow import Flow
 from leveret.broker.clients.services import Services
 from leveret.broker.clients.session import Session
+from leveret.broker.draining import drain
 from leveret.broker.publishing.budget import Budget
 from leveret.catalog.commands import Deleted, Event, Restored
 from leveret.catalog.model import User, VirtualHost
@@ -253,6 +254,7 @@ class Listener:
         Who has not logged in yet is hung up on then: nothing is left that would serve it.
         """
         self._is_closing = True
+        await drain(self._services.directory)
         clients = self.clients()
         for client in clients:
             client.close(reason)

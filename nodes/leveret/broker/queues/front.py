@@ -6,6 +6,7 @@ void: the leader learns from the next one what the consumer holds, and hands the
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from leveret.actors import Ref, tell
@@ -30,7 +31,7 @@ from .messages import (
     QueueGone,
 )
 from .replicated.ranges import parts_of
-from .seams import Desk, QueueLog
+from .seams import Desk, QueueContext, QueueLog
 
 LeaderRequest = Attach | Cancel | Get | Count | Purge
 
@@ -41,16 +42,17 @@ class Front:
     def __init__(
         self,
         uid: int,
-        node: int,
         *,
         log: QueueLog,
+        context: QueueContext,
         desk: Desk,
         ref: Ref[Detach],
         to_leader: Callable[[protocol.ToLeader], None],
     ) -> None:
-        """Serve the connections of `node`; `ref` is the queue's actor there."""
+        """Serve the connections of this node; `ref` is the queue's actor."""
         self._uid = uid
-        self._node = node
+        self._node = context.node
+        self._context = context
         self._log = log
         self._desk = desk
         self._ref = ref
@@ -67,6 +69,15 @@ class Front:
         A channel asks one thing at a time, so there is one."""
         self.kept: dict[int, Kept] = {}
         """What waits here for consumers that read ahead."""
+        self._reattaching = Counter[int]()
+        """How often each consumer's channel was asked to attach it again, and hasn't answered."""
+        self._claimed: set[int] = set()
+        """Those among them whose messages the leader knows all the same."""
+
+    @property
+    def is_reattaching(self) -> bool:
+        """Whether the leader has yet to hear what some consumer holds."""
+        return not self._reattaching.keys() <= self._claimed
 
     def request(self, request: LeaderRequest) -> None:
         """Ask the leader; also again, should there be another one before it answers."""
@@ -75,6 +86,11 @@ class Front:
             return
         number = request.consumer.number
         if isinstance(request, Attach) and request.again:
+            if self._reattaching[number] > 1:
+                # The next answer wouldn't mention what is delivered to this attachment.
+                self._reattaching[number] -= 1
+                return
+            self._reattaching.pop(number, None)
             asked = self._pending.pop(self._asked.get(number, 0), None)
             if isinstance(asked, Attach):
                 asked.goes_on_as(request)
@@ -108,6 +124,8 @@ class Front:
         What is about a consumer follows when its channel has attached it again.
         """
         self._attachments.clear()
+        self._claimed.clear()
+        self._settle_consumed()
         for number in self.kept:
             self.return_kept(number)
         self.kept.clear()
@@ -123,16 +141,47 @@ class Front:
         # Whom it still knows of those that are gone since, it must not wait for.
         self._to_leader(protocol.Known(list(self._consumers)))
         for consumer in self._consumers.values():
-            tell(consumer.connection, LeaderChanged(self._uid, consumer))
+            if tell(consumer.connection, LeaderChanged(self._uid, consumer)):
+                self._reattaching[consumer.number] += 1
         for number, request in list(self._pending.items()):
             if isinstance(request, Count | Purge):
                 del self._pending[number]
                 self._send_request(request)
 
+    def _settle_consumed(self) -> None:
+        """Settle what was delivered without acknowledgements, in case its leader has failed."""
+        consumed, self._desk.consumed = self._desk.consumed, None
+        if consumed:
+            state = self._log.state(self._uid)
+            self._desk.settling += (
+                one for one in consumed if state is None or one >= state.next or state.lives(one)
+            )
+
+    def claim_for_overdue(self) -> None:
+        """Tell the leader what consumers hold whose connections are stuck.
+
+        They get no new messages until their channels attach them.
+        """
+        for number in sorted(self._reattaching.keys() - self._claimed):
+            self._claimed.add(number)
+            consumer = self._consumers[number]
+            held = consumer.held()
+            for message in consumer.connection.waiting():
+                if isinstance(message, Deliver) and message.consumer is consumer:
+                    held += message.sequences
+            if held and consumer.stream is None and not consumer.no_ack:
+                *first, last = parts_of(held)
+                for part in first:
+                    self._to_leader(protocol.Claim(number, part))
+                timeouts = consumer.timeout_ms, consumer.default_timeout_ms
+                holder = protocol.Attach(0, number, False, 0, False, False, 0, 0, *timeouts, last)
+                self._to_leader(holder)
+
     def forget(self, number: int) -> None:
         """Forget a consumer with what was asked for it."""
         self._consumers.pop(number, None)
         self._attachments.pop(number, None)
+        self._reattaching.pop(number, None)
         self.kept.pop(number, None)
         asked = self._pending.pop(self._asked.pop(number, 0), None)
         if asked is not None:
@@ -148,6 +197,7 @@ class Front:
         self._pending.clear()
         self._asked.clear()
         self._attachments.clear()
+        self._reattaching.clear()
         self.kept.clear()
         for consumer in self._consumers.values():
             news = (
@@ -165,9 +215,18 @@ class Front:
             if consumer is not None:
                 self._hears(consumer, answer)
             return
-        request = self._pending.pop(number, None)
+        request = self._pending.get(number)
         if request is None:
             return  # answered by an earlier leader already, or not wanted any more
+        if isinstance(request, Get) and isinstance(answer, protocol.Got):
+            holder = request.consumer
+            if holder.no_ack:
+                self._note_consumed((answer.sequence,))
+            elif holder.number in self._reattaching:
+                return  # the next leader wouldn't hear of this message, so it is asked instead
+            else:
+                holder.got = answer.sequence
+        del self._pending[number]
         if (
             not isinstance(request, Count | Purge)
             and self._asked.get(request.consumer.number) == number
@@ -221,10 +280,15 @@ class Front:
     def hand_on(self, said: protocol.Deliver) -> None:
         """Give a consumer what the leader handed to it, as far as its client has room."""
         # By an earlier attachment it is void: the leader learns from the next one what this
-        # consumer holds, and hands the rest out again.
+        # consumer holds, and hands the rest out again. But what needs no acknowledgement is
+        # settled already.
         number, attachment = said.consumer, said.attachment
-        if self._attachments.get(number) == attachment:
-            consumer = self._consumers[number]
+        consumer = self._consumers.get(number)
+        if consumer is not None and (
+            consumer.no_ack or self._attachments.get(number) == attachment
+        ):
+            if consumer.no_ack:
+                self._note_consumed(said.sequences)
             message = Deliver(
                 self._uid,
                 consumer,
@@ -241,8 +305,14 @@ class Front:
                 kept.add(message)
                 self.show_next(number)
 
+    def _note_consumed(self, sequences: Sequence[int]) -> None:
+        if self._log.is_durable and not self._log.is_leader:
+            self._desk.note_consumed(sequences)
+
     def _show(self, message: Deliver) -> None:
         consumer = message.consumer
+        if self._context.is_draining and not consumer.no_ack:
+            return  # it returns to the queue unseen, when the connection closes
         if not tell(consumer.connection, message):
             # It has ended in a crash, without a word. By the mailbox: the lead may be in the
             # middle of handing out.

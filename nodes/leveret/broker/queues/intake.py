@@ -6,7 +6,7 @@ All that a batch brings becomes one command, and the reply to it is the answer t
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
 from leveret.broker.publishing.run import ALL
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from .features import QueueFeatures
     from .leader.lead import Lead
-    from .messages import ForLead
+    from .messages import ConfirmedSettle, ForLead
     from .seams import Desk, QueueContext, QueueLog
 
 COMMAND_BYTES_MAX: Final = 1 << 20
@@ -153,6 +153,28 @@ class Intake:
         ended = (lambda _: None) if lead is None else lead.ends(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
         self._log.submit(command, ended, is_urgent=False, is_early=not self.features.waits_for_sync)
+
+    def submit_confirmed(self, settle: ConfirmedSettle, lead: Lead | None) -> None:
+        """Have the log end messages at once, and report the outcome when the disks have it."""
+        sequences = settle.sequences
+        ended = None if lead is None else lead.ends(sequences)
+
+        def applied(reply: object) -> None:
+            if ended is not None:
+                ended(reply)
+            match reply:
+                case ("taken", [*taken]):
+                    bounds = cast("list[int]", taken)
+                    pairs = zip(bounds[::2], bounds[1::2], strict=True)
+                    settle.done({one for low, high in pairs for one in range(low, high + 1)})
+                case machine.OK | machine.GONE:
+                    settle.done(sequences)
+                case _:  # the reply was lost, so another consumer may have been first
+                    settle.done(())
+
+        can_take = self._context.format() >= machine.TAKE_FORMAT
+        command = (machine.take if can_take else machine.settle)(self._uid, to_ranges(sequences))
+        self._log.submit(command, applied)
 
 
 def origins_of(runs: Iterable[PublishRun]) -> list[Origin]:

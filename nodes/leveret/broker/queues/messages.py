@@ -16,7 +16,8 @@ from leveret.broker.stream_arguments import SEQUENCE, Start
 from .protocol import Got, QueueCounts, ToFollower, ToLeader
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Collection, Sequence
+    from weakref import WeakMethod
 
     from leveret.broker.publishing.run import ConnectionMessage
     from leveret.broker.stream_arguments import Filter
@@ -72,6 +73,8 @@ class LocalConsumer:
         "connection",
         "default_timeout_ms",
         "exclusive",
+        "got",
+        "holding",
         "no_ack",
         "number",
         "prefetch",
@@ -127,6 +130,15 @@ class LocalConsumer:
         """What was written, and is not worth telling yet."""
         self.reads_ahead = False
         """It may be sent more than its prefetch: what it has no room for waits at its node."""
+        self.got: int | None = None
+        """The message that basic.get has taken, until the channel has it."""
+        self.holding: WeakMethod[Callable[[LocalConsumer], list[int]]] | None = None
+        """Asks the channel which messages the consumer holds, without waiting for its actor."""
+
+    def held(self) -> list[int]:
+        """Return the messages that its channel has, and that aren't settled."""
+        holding = None if self.holding is None else self.holding()
+        return [] if holding is None else holding(self)
 
 
 class Deliver:
@@ -315,6 +327,19 @@ class Settle:
         self.is_urgent = is_urgent
 
 
+class ConfirmedSettle:
+    """As `Settle`, but `done` is called when it is stored, with those that this settlement ended.
+
+    If a message was delivered to two consumers, only one of them ends it.
+    """
+
+    __slots__ = ("done", "sequences")
+
+    def __init__(self, sequences: Sequence[int], done: Callable[[Collection[int]], None]) -> None:
+        self.sequences = sequences
+        self.done = done
+
+
 class Credit:
     """The client is done with these messages of a stream, and has room for as many others."""
 
@@ -466,6 +491,19 @@ class Wake:
 
 class GoOn:
     """To the queue: its lead, or the queue itself, left something to do for another batch."""
+
+
+class RecoveryTick:
+    """To the queue: time has passed since recovery `number` last looked at the clock."""
+
+    __slots__ = ("number",)
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+class ReportOverdue:
+    """To the queue: connections have had their time to attach their consumers again."""
 
 
 class AskAgain:

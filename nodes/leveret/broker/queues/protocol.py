@@ -169,6 +169,24 @@ class Unseen(_Said, frozen=True, tag="unseen"):
     unseen_from: int
 
 
+class Served(_Said, frozen=True, tag="served"):
+    """The previous leader had consumers on these nodes; see `recovery`."""
+
+    nodes: Sequence[int]
+
+
+class Rejected(_Said, frozen=True, tag="rejected"):
+    """Consumers have rejected these messages, but an earlier leader may not have acted on it."""
+
+    sequences: Sequence[int]
+
+
+class Reported(_Said, frozen=True, tag="reported"):
+    """The answer to `Recover`: the leader now knows all that the sender's consumers have."""
+
+    number: int
+
+
 class Cancel(_Said, frozen=True, tag="cancel"):
     """Give a consumer no more; answered by `Done`, behind its last delivery."""
 
@@ -224,6 +242,9 @@ ToLeader = (
     | Detach
     | Known
     | Unseen
+    | Served
+    | Rejected
+    | Reported
 )
 
 # From the leader
@@ -241,6 +262,16 @@ class Deliver(_Said, frozen=True, tag="deliver"):
 
 class Again(_Said, frozen=True, tag="again"):
     """The leader has lost sight of the receiver: it shall say all that counts again."""
+
+
+class Recover(_Said, frozen=True, tag="recover"):
+    """As `Again`, from a new leader that waits for `Reported`; see `recovery`."""
+
+    number: int
+
+
+class Consumed(_Said, frozen=True, tag="consumed"):
+    """This auto-delete queue has had a consumer, which the next leader must know."""
 
 
 class Failed(_Said, frozen=True, tag="failed"):
@@ -318,7 +349,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     answer: Answer | ToConsumer
 
 
-ToFollower = Deliver | Reply | Again | Failed
+ToFollower = Deliver | Reply | Again | Recover | Consumed | Failed
 
 # Between a transient queue's home and the other nodes
 
@@ -346,7 +377,7 @@ def _by_tag(types: tuple[type[_Said], ...]) -> dict[object, type[_Said]]:
     return {said.__struct_config__.tag: said for said in types}
 
 
-_MESSAGES: Final = _by_tag(get_args(ToLeader | Deliver | Again | Failed | Apply | Applied))
+_MESSAGES: Final = _by_tag(tuple(kind for kind in get_args(Message) if kind is not Reply))
 _ANSWERS: Final = _by_tag(get_args(Answer | ToConsumer))
 
 

@@ -18,6 +18,7 @@ from . import protocol
 from .actions.action import LeadAction
 from .messages import (
     Cancel,
+    ConfirmedSettle,
     ConsumerFailed,
     PeerMessage,
     QueueFailed,
@@ -70,7 +71,7 @@ class PutAside(Actor[QueueMessage]):
         incoming, desk.incoming = desk.incoming, []
         for run in incoming:
             run.answer(taken=0)
-        desk.lead = None
+        desk.lead, desk.is_recovering = None, False
         if leader == self._context.node:
             for node in self._context.peers():
                 self._say_so(node)
@@ -86,6 +87,10 @@ class PutAside(Actor[QueueMessage]):
                     message.answer(taken=0)
             case Cancel():
                 message.reply(None)
+            case ConfirmedSettle():
+                message.done(())
+            case PeerMessage(said=protocol.Recover() as question):
+                self._context.send(message.node, self._uid, protocol.Reported(question.number))
             case QueueRequest() | LeadAction():
                 message.fail(self._failure)
             case PeerMessage(said=said) if isinstance(said, protocol.Question):

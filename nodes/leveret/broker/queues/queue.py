@@ -8,13 +8,15 @@ and hand what comes back to the connections of their own node (see `front`).
 After a change of leader, a break of the link to it, or a crash of an actor, nothing is assumed:
 connections attach their consumers again with what their channels still hold, and requests without
 an answer are sent again.  Each attaching has a number of its own (its request's), which deliveries
-and news of what was written carry, so that those of an earlier one count nowhere.
+and news of what was written carry, so that those of an earlier one count nowhere. A new leader
+waits for all this before it delivers; see `recovery`.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Any, Final
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.actors import Actor, EndBatch, tell
 from leveret.broker.publishing.run import PublishRun
@@ -36,6 +38,7 @@ from .messages import (
     AskAgain,
     Attach,
     Cancel,
+    ConfirmedSettle,
     Count,
     Credit,
     Deleted,
@@ -51,16 +54,22 @@ from .messages import (
     Purge,
     QueueFailed,
     QueueGone,
+    RecoveryTick,
     Reject,
+    ReportOverdue,
     RoleChanged,
     Settle,
     Wake,
     Written,
 )
+from .recovery import Recovery, Reporter, in_serving_order
 from .replicated import machine
 from .replicated.ranges import parts_of
 from .seams import Desk, QueueContext, QueueLog
 from .succession import Succession
+
+if TYPE_CHECKING:
+    from .replicated.state import QueueState
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +79,7 @@ QueueMessage = (
     | Cancel
     | Detach
     | Settle
+    | ConfirmedSettle
     | Credit
     | Reject
     | Annotate
@@ -89,6 +99,8 @@ QueueMessage = (
     | Wake
     | GoOn
     | AskAgain
+    | RecoveryTick
+    | ReportOverdue
     | Deleted
     | Farewell
 )
@@ -121,6 +133,11 @@ class QueueActor(Actor[QueueMessage]):
         """The lead may have something to do: not for what is not in the log yet."""
         self._early: list[tuple[int, protocol.ToLeader]] = []
         """What was asked of this leader before it was ready."""
+        self._recovery: Recovery | None = None
+        self._actions: list[LeadAction[Any]] = []
+        """What operators asked for during the recovery."""
+        self._has_announced = False
+        """The linked nodes know that this auto-delete queue has had a consumer."""
         self._is_replacing = False
         """A hold in the place of an earlier leader's is on its way through the log."""
         self._own_hold = 0
@@ -133,8 +150,8 @@ class QueueActor(Actor[QueueMessage]):
         """Take the lead if this node has it; there may be nothing yet to tell it otherwise."""
         self._front = Front(
             self.uid,
-            self._context.node,
             log=self._log,
+            context=self._context,
             desk=self._desk,
             ref=self.ref,
             to_leader=self._to_leader,
@@ -147,6 +164,9 @@ class QueueActor(Actor[QueueMessage]):
             context=self._context,
             desk=self._desk,
             ref=self.ref,
+        )
+        self._reporter = Reporter(
+            self.uid, log=self._log, context=self._context, desk=self._desk, ref=self.ref
         )
         self._take_role()
         if self._desk.was_open:
@@ -182,6 +202,13 @@ class QueueActor(Actor[QueueMessage]):
                         self._to_leader(protocol.Release(part), is_urgent=message.is_urgent)
                 for number in self._front.kept:
                     self._front.show_next(number, message.sequences)
+            case ConfirmedSettle():
+                self._settle_confirmed(message)
+            case RecoveryTick():
+                if self._recovery is not None and self._recovery.number == message.number:
+                    self._recovery.tick()
+            case ReportOverdue():
+                self._front.claim_for_overdue()
             case Credit():
                 for part in parts_of(message.sequences):
                     self._to_leader(protocol.Credit(message.consumer.number, part))
@@ -245,6 +272,9 @@ class QueueActor(Actor[QueueMessage]):
                 self._take_role()
                 self._front.attach_again()
             case PeerUp():
+                self._has_announced = False
+                if self._recovery is not None:
+                    self._recovery.ask(message.node)
                 if message.node == self._log.leader:
                     self._front.attach_again()
             case PeerDown():
@@ -269,9 +299,32 @@ class QueueActor(Actor[QueueMessage]):
             self._intake.submit_settled(self._lead if isinstance(self._lead, Lead) else None)
         if self._has_news:
             self._has_news = False
+            if self._reporter.questions:
+                self._reporter.report(self._front, self._to_leader)
+            if self._recovery is not None and self._recovery.is_complete():
+                self._end_recovery(self._recovery)
             self._desk.lead = lead = self._leading()
             if lead is not None:
                 lead.flush()
+                if self._features.auto_delete and not self._has_announced:
+                    self._announce_consumer(lead)
+
+    def _settle_confirmed(self, settle: ConfirmedSettle) -> None:
+        if self._gone:
+            settle.done(settle.sequences)
+            return
+        self._to_leader(protocol.Release(settle.sequences))
+        for number in self._front.kept:
+            self._front.show_next(number, settle.sequences)
+        self._intake.submit_confirmed(settle, self._lead if isinstance(self._lead, Lead) else None)
+
+    def _announce_consumer(self, lead: Lead | StreamLead) -> None:
+        """Let the next leader delete the queue if the last consumer is lost with this node."""
+        if isinstance(lead, Lead) and self._log.is_durable:
+            self._desk.had_consumer |= lead.dispatcher.active > 0
+            self._has_announced = self._desk.had_consumer
+            for node in self._context.peers() if self._has_announced else ():
+                self._context.send(node, self.uid, protocol.Consumed())
 
     def _hand_over(self, run: PublishRun) -> None:
         lead = self._leading()
@@ -301,6 +354,8 @@ class QueueActor(Actor[QueueMessage]):
         if not letter.refused:
             self._desk.settling.append(letter.sequence)
             self._context.deaths[letter.reason] += 1
+        if not (isinstance(self._lead, Lead) and letter.buried_by is self._lead.burying):
+            self._desk.letters = max(self._desk.letters - 1, 0)
         if isinstance(self._lead, Lead):
             self._lead.buried(letter)
 
@@ -310,7 +365,8 @@ class QueueActor(Actor[QueueMessage]):
             for part in parts_of(message.sequences):
                 self._to_leader(protocol.Release(part))
         else:
-            # Should it not arrive, or the leader die, they are delivered again.
+            if self._log.is_durable:
+                self._desk.note_rejected(message.sequences)
             for part in parts_of(message.sequences):
                 self._to_leader(protocol.Reject(message.consumer.number, part))
 
@@ -343,6 +399,13 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.Again():
                 if node == self._log.leader:
                     self._front.attach_again()
+            case protocol.Recover():
+                self._take_role()  # the news of it may still be in the mailbox
+                self._reporter.ask(node, said.number)
+                if node == self._log.leader:
+                    self._front.attach_again()
+            case protocol.Consumed():
+                self._desk.had_consumer = True
             case protocol.Failed():
                 if node == self._log.leader:
                     self._front.dismiss(QueueFailed(said.reason))
@@ -353,6 +416,8 @@ class QueueActor(Actor[QueueMessage]):
         """The queue is deleted: nobody waits for it any more."""
         self._gone = True
         self._lead = self._intake.lag = None
+        self._set_recovery(None)
+        self._reporter.questions.clear()
         self._front.dismiss(None)
         incoming, self._desk.incoming = self._desk.incoming, []
         for run in incoming:
@@ -374,7 +439,10 @@ class QueueActor(Actor[QueueMessage]):
             # The news is older than what the log said when this lead was taken: consumers of
             # other nodes that attached since must not be forgotten.
             return
+        if self._recovery is not None and self._recovery.reign == self._log.reign:
+            return
         former, self._lead, self._intake.lag = self._lead, None, None
+        self._set_recovery(None)
         if self._log.leader != self._context.node:
             self._early = []
         self._succession.tell(former)
@@ -382,14 +450,55 @@ class QueueActor(Actor[QueueMessage]):
             state = self._log.state(self.uid)
             if state is not None and state.hold not in {0, self._own_hold}:
                 self._replace_hold()
-                return
-            self._lead = self._succession.begin(self._new_lead())
-            if isinstance(self._lead, Lead):
-                self._intake.lag = self._lead.lag
-                if self._lead.state.hold:
-                    resume(self._lead)
-            early, self._early = self._early, []
-            for node, said in early:
+            elif nodes := self._nodes_to_ask(state):
+                self._start_recovery(nodes)
+            else:
+                self._start_lead()
+
+    def _nodes_to_ask(self, state: QueueState | None) -> list[int]:
+        """Return the nodes that may have consumers which a new leader must know first."""
+        if not self._log.is_durable or self._features.stream is not None:
+            return []
+        has_delivered = state is not None and state.first < min(state.mark, state.next)
+        if not (has_delivered or self._desk.had_consumer):
+            return []
+        return [*self._context.peers(), *([self._context.node] if self._desk.was_used else [])]
+
+    def _start_recovery(self, nodes: list[int]) -> None:
+        self._desk.recoveries = number = self._desk.recoveries + 1
+        recovery = Recovery(
+            self.uid, number, nodes, log=self._log, context=self._context, ref=self.ref
+        )
+        self._set_recovery(recovery)
+        for node, said in self._early:
+            recovery.receive(node, said)
+        if self._context.node in nodes:
+            self._reporter.ask(self._context.node, number)
+            self._front.attach_again()
+
+    def _end_recovery(self, recovery: Recovery) -> None:
+        if recovery.reign == self._log.reign:
+            self._start_lead()
+        self._set_recovery(None)
+
+    def _set_recovery(self, recovery: Recovery | None) -> None:
+        self._recovery, self._desk.is_recovering = recovery, recovery is not None
+        actions, self._actions = self._actions, []
+        for action in actions:
+            self._act(action)
+
+    def _start_lead(self) -> None:
+        lead = self._lead = self._succession.begin(self._new_lead())
+        self._has_announced = False
+        if isinstance(lead, Lead):
+            self._intake.lag = lead.lag
+            if lead.state.hold:
+                resume(lead)
+            if self._desk.had_consumer:
+                lead.lifetime.start_grace()
+        early, self._early = self._early, []
+        with lead.lifetime.in_doubt() if isinstance(lead, Lead) else nullcontext():
+            for node, said in in_serving_order(early):
                 self._serve(node, said)
 
     def _new_lead(self) -> Lead | StreamLead:
@@ -435,6 +544,8 @@ class QueueActor(Actor[QueueMessage]):
         lead = self._leading()
         if self._gone:
             action.fail(QueueGone())
+        elif self._recovery is not None:
+            self._actions.append(action)
         elif lead is None:
             action.fail(NotLeading())
         elif isinstance(lead, StreamLead):
@@ -456,8 +567,13 @@ class QueueActor(Actor[QueueMessage]):
             lead.serve(node, said)
         elif self._log.leader == self._context.node and not self._gone:
             self._early.append((node, said))
+            if self._recovery is not None:
+                self._recovery.receive(node, said)
 
     def _forget_node(self, node: int) -> None:
         self._early = [(asker, said) for asker, said in self._early if asker != node]
+        self._reporter.questions.pop(node, None)
+        if self._recovery is not None:
+            self._recovery.awaited.discard(node)
         if self._lead is not None:
             self._lead.forget_node(node)

@@ -51,6 +51,6 @@ class Retiring(Actor[Watched | None]):
 
 
 def _is_idle(desk: Desk) -> bool:
-    if desk.consumers or desk.incoming or desk.settling:
+    if desk.consumers or desk.incoming or desk.settling or desk.is_recovering:
         return False
     return desk.lead is None or (isinstance(desk.lead, Lead) and desk.lead.is_idle)

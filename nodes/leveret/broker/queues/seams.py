@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterable
 
     from leveret.actors import Ref
     from leveret.broker.publishing.run import PublishRun
@@ -25,6 +26,8 @@ M = TypeVar("M")
 
 UNREACHABLE: Final = "unreachable"
 """Reply of a log: the one node that could apply the command is gone."""
+RECENT_MAX: Final = 4_000
+"""How many rejections, and deliveries without acknowledgement, a node keeps for the next leader."""
 CYCLES_TOLD_MS: Final = 60_000
 """Dead letters that go round are told in the log so often, for each queue."""
 
@@ -119,6 +122,8 @@ class QueueContext(Protocol):
     deaths: Counter[Reason]
     """Messages that died, for operators."""
     recorder: Recorder
+    is_draining: bool
+    """The node is about to stop, so its consumers get no more messages to acknowledge."""
 
     def peers(self) -> Collection[int]:
         """Return the nodes whose links are there."""
@@ -186,6 +191,33 @@ class Desk:
         """The last one that had a lead here."""
         self.lead: Holding | None = None
         """None unless this node leads."""
+        self.is_recovering = False
+        """This node is the new leader, and waits for reports; see `recovery`."""
+        self.recoveries = 0
+        self.had_consumer = False
+        """Known only of a replicated auto-delete queue."""
+        self.rejected: deque[int] | None = None
+        """The last messages that were rejected here, and that the leader was to dead-letter."""
+        self.consumed: deque[int] | None = None
+        """The last messages that another node delivered to consumers here that don't acknowledge.
+        That node settles them, unless it fails."""
+        self.letters = 0
+        """Dead letters that earlier leads on this node have sent, and that aren't stored yet."""
+
+    @property
+    def was_used(self) -> bool:
+        """Whether this node may have held or settled a message."""
+        return bool(self.requests or self.led_term)
+
+    def note_rejected(self, sequences: Iterable[int]) -> None:
+        """Add to `rejected`."""
+        self.rejected = self.rejected or deque(maxlen=RECENT_MAX)
+        self.rejected += sequences
+
+    def note_consumed(self, sequences: Iterable[int]) -> None:
+        """Add to `consumed`."""
+        self.consumed = self.consumed or deque(maxlen=RECENT_MAX)
+        self.consumed += sequences
 
     @property
     def unacked(self) -> int:

@@ -29,7 +29,7 @@ class Succession:
         self._log = log
         self._desk = desk
         self._to_leader = to_leader
-        self._word: protocol.Unseen | None = None
+        self._words: list[protocol.ToLeader] = []
 
     def begin(self, lead: AnyLead) -> AnyLead:
         """Say whose word a lead, which is returned, may take."""
@@ -45,7 +45,12 @@ class Succession:
         former: what has just ended; None: nothing has.
         """
         if isinstance(former, Lead):
-            self._word = protocol.Unseen(former.term, former.dispatcher.unseen_from)
-        if self._word is not None and self._log.leader is not None:
-            self._to_leader(self._word)
-            self._word = None
+            self._words = [
+                protocol.Unseen(former.term, former.dispatcher.unseen_from),
+                protocol.Served(sorted({node for node, _ in former.dispatcher.consumers})),
+            ]
+            self._desk.letters += former.burying.under_way
+        if self._log.leader is not None:
+            words, self._words = self._words, []
+            for word in words:
+                self._to_leader(word)

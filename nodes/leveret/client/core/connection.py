@@ -90,6 +90,8 @@ class ConnectionCore:
         self.unblocked: list[Outcome[None]] = []
         self.ready: Outcome[None] = Outcome()
         """Done when the connection is usable, or never will be."""
+        self.interrupted: Outcome[None] = Outcome()
+        """Done at the next loss of a usable transport that is to be replaced."""
         self.ended: list[Outcome[None]] = []
         """Who wants to know when it is closed for good."""
         self.was_ready = False
@@ -229,6 +231,9 @@ class ConnectionCore:
         for channel in list(self.channels.values()):
             channel.lose(error)
         self._unblock()
+        if was is State.READY:
+            interrupted, self.interrupted = self.interrupted, Outcome()
+            interrupted.succeed(None)
 
     def end(self, error: ClientError) -> None:
         """Close for good: all that waits fails with `error`."""

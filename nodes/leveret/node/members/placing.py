@@ -151,6 +151,7 @@ class Placing:
             places={node: (at.host, at.zone) for node, at in there.items()},
             full={*self._full(), *able} - (self._here() - set(self._full())),
             away=self._seen_s.keys() - set(able),
+            down=set(able) - self._here(),
         )
         return {group: nodes for group, nodes in planned.items() if nodes != model.placed(group)}
 

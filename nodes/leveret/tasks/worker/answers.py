@@ -96,13 +96,13 @@ class Answers:
         self._told[request.id] = result
         # In this order: who ends a task notes that it is revoked, and then looks at `_told`.
         if not self._registry.is_revoked(request):
-            self._note(request, result)
+            self.note(request, result)
             if channel.publish_now(result.body, to, properties=_short(result.properties)):
                 return
         self._told.pop(request.id, None)
 
-    def _note(self, request: Request, result: Outgoing) -> None:
-        """Keep a result for the worker's next process, before any caller can have it."""
+    def note(self, request: Request, result: Outgoing) -> None:
+        """Keep a result for the worker's next process, so that the task doesn't run again."""
         if self._record is not None:
             self._record.answers(request, result)
 
@@ -138,7 +138,7 @@ class Answers:
         if way is None:
             return
         channel, to = way
-        self._note(request, result)
+        self.note(request, result)
         with suppress(ClientError):
             await channel.publish(result.body, to, properties=_short(result.properties))
         # What waits is not acknowledged, and the broker must go on sending tasks meanwhile.

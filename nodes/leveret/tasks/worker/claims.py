@@ -1,10 +1,10 @@
 """Who runs what for long, so that it does not begin elsewhere when its worker changes its node.
 
 The broker gives a task again whose worker it has lost, though that goes on, and is at another node
-a moment later. So a worker says which tasks it has run for some seconds: the exchange
-`celery.running` leads to a queue of its own by their ids. Who is given such a task again finds that
-way, and waits for the end. When the worker has been away for `AWAY_S` the broker removes its queue,
-and the task begins again.
+a moment later. So a worker claims the tasks that it has run for some seconds, and all its running
+tasks as soon as it reconnects: the exchange `celery.running` leads to a queue of its own by their
+ids. A worker that is given such a task again finds this binding, and waits for the end. When the
+first worker has been away for `AWAY_S`, the broker removes its queue, and the task begins again.
 """
 
 from __future__ import annotations
@@ -55,6 +55,8 @@ class Claims:
         self._ended: dict[str, float] = {}
         """Until when it is told of a task that it has ended."""
         self._others = Together(self._look)
+        self._pause = trio.CancelScope()
+        """Around the wait between two looks."""
 
     # Our own
 
@@ -73,8 +75,10 @@ class Claims:
         seen: set[str] = set()
         bound: set[str] = set()
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._claim_when_interrupted)
             while True:
-                running = {run_of(request) for request, _ in list(self._registry.active.values())}
+                self._pause = trio.CancelScope()
+                running = self._running()
                 self._claimed |= running & seen
                 seen = running
                 now = trio.current_time()
@@ -87,7 +91,18 @@ class Claims:
                 for key in bound - wanted:
                     await channel.unbind_queue(self._queue, EXCHANGE, key)
                 bound = wanted
-                await trio.sleep(LOOK_S)
+                with self._pause:
+                    await trio.sleep(LOOK_S)
+
+    def _running(self) -> set[str]:
+        return {run_of(request) for request, _ in list(self._registry.active.values())}
+
+    async def _claim_when_interrupted(self) -> None:
+        """Claim all running tasks when the broker is about to give them to other workers."""
+        while True:
+            await self._link.connection.wait_interrupted()
+            self._claimed |= self._running()
+            self._pause.cancel()
 
     async def tell_end(self, request: Request) -> None:
         """Have others know that a task has ended here of which they have the message by now."""
@@ -96,7 +111,8 @@ class Claims:
             return
         self._ended[key] = trio.current_time() + KEPT_S
         if not self._queue:
-            return  # claims begin anew, and tell this, too
+            self._pause.cancel()
+            return  # the claims are about to be made, and this one with them
         try:
             async with self._link.connection.channel() as channel:
                 await channel.bind_queue(self._queue, EXCHANGE, _ENDED + key)

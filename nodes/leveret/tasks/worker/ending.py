@@ -202,6 +202,8 @@ class Endings:
             if len(batch.messages) == own:
                 batch.messages.clear()  # nothing else comes of it
             add_last(*said)
+            if request.errbacks and result.messages and not batch.messages:
+                self._answers.note(request, result.messages[0])  # the errbacks have run here
         if not result.messages and ended.state in states.EXCEPTION_STATES:
             await self._answers.report(request, ended)
         await self._leave(request, batch)

@@ -37,9 +37,10 @@ from . import lanes
 from .answers import Answers
 from .claims import Claims
 from .credit import Credit
+from .early_acks import EarlyAcks
 from .ending import Endings
 from .events import EXPIRED, TERMINATED, Events
-from .finished import Finished
+from .finished import Finished, is_unique
 from .holding import GivenBack, Holding
 from .keys import Keys
 from .permits import WAITING_MAX, Permits
@@ -57,6 +58,9 @@ AGAIN_S: Final = 5.0
 """Before a task runs again of which the broker did not take the end."""
 SOON_S: Final = 1.0
 """What is due so soon waits here, and not in the broker."""
+
+HEARD_S: Final = 1.0
+"""How long a redelivered task waits for news of its last worker: a claim, or its death."""
 
 _NOTHING: Final = nullcontext()
 
@@ -83,10 +87,12 @@ class Execution:
         holding: Holding,
         claims: Claims,
         answers: Answers,
+        early_acks: EarlyAcks,
         record: Record | None,
     ) -> None:
         self._app = app
         self._answers = answers
+        self._early_acks = early_acks
         self._endings = Endings(app, link, events, holding, answers)
         self._link = link
         self._holding = holding
@@ -96,7 +102,7 @@ class Execution:
         self._finished = Finished(link)
         self._claims = claims
         self._record = record
-        self._caution = Caution(link, registry.suspects, holding) if pools.has_processes else None
+        self._caution = Caution(link, registry.suspects) if pools.has_processes else None
         self._keys = Keys(link, holding, nursery)
         self._permits = Permits(link, holding, nursery, pools.place())
         self._lanes = pools.open_lanes(nursery)
@@ -172,8 +178,8 @@ class Execution:
             await delivery.reject()
             return
         is_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
-        if self._caution is not None and delivery.redelivered and is_late:
-            await self._caution.hear(request)
+        if delivery.redelivered and is_late and self._may_get_news(request):
+            await self._holding.wait(HEARD_S)
         if may_have_run and (
             await self._claims.has_ended(request, self._holding)
             or await self._finished.has(request)
@@ -192,6 +198,11 @@ class Execution:
                 self._record.ends(request)
             self._claims.leave(request)
             self._finished.leaves(request, has_ended=has_ended)
+
+    def _may_get_news(self, request: Request) -> bool:
+        if self._caution is None:
+            return is_unique(request.id)  # other tasks can't be claimed
+        return not self._caution.runs(request)
 
     async def _is_postponed(self, request: Request, delivery: Message, queue: str) -> bool:
         """Have the broker keep what isn't due yet, or what too many wait for here."""
@@ -435,11 +446,7 @@ class Execution:
                 if late is not None:
                     return late
                 if is_early:
-                    if not await delivery.ack():
-                        raise GivenBack
-                    # It leaves at the loop's next turn, and the task may kill the process at once.
-                    for _ in range(2):
-                        await trio.lowlevel.checkpoint()
+                    await self._ack_early(request, delivery)
                 if is_told:
                     await self._tell_begin(task, request)
                 again = not is_early and self._again(task)
@@ -457,6 +464,24 @@ class Execution:
             self._credit.ran(ended.runtime_s)
         self.ran.set()
         return ended
+
+    async def _ack_early(self, request: Request, delivery: Message) -> None:
+        """Make sure that no other worker can start a task.
+
+        Raises:
+            GivenBack: another worker may have it.
+        """
+        is_ours = await self._early_acks.ack(delivery)
+        if is_ours is None:
+            log.warning(
+                "task %s[%s] has acks_late=False, and the connection broke before the broker "
+                "confirmed its acknowledgement, so the task does not start here. If the broker "
+                "has stored the acknowledgement, the task will not run at all",
+                request.task,
+                request.id,
+            )
+        if not is_ours:
+            raise GivenBack
 
     async def _until_due(self, request: Request, delivery: Message, *, is_early: bool) -> None:
         """Wait until a task is due, and for its turn if its rate is limited.

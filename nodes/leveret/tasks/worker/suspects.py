@@ -27,7 +27,6 @@ from leveret.tasks.endpoint.native import TrioLink
 from leveret.tasks.message import Request
 
 from .finished import run_of
-from .holding import Holding
 from .record import Lost
 from .together import Together
 
@@ -37,8 +36,6 @@ SUSPECTS: Final = "suspects"
 """The header of a message about them, as JSON."""
 RUNS_MAX: Final = 5
 """A task that has begun so often and never ended has failed."""
-HEARD_S: Final = 1.0
-"""How long a task that the broker gives again waits for news of a worker's death."""
 BESIDE_S: Final = 60.0
 ALONE_S: Final = 3600.0
 """How long all calls of a function run alone: after it ran in a worker that died, and after it died
@@ -126,20 +123,10 @@ class Suspects:
 class Caution:
     """Says which tasks of a worker run alone, and tells other workers why."""
 
-    def __init__(self, link: TrioLink, suspects: Suspects, holding: Holding) -> None:
+    def __init__(self, link: TrioLink, suspects: Suspects) -> None:
         self._link = link
         self._suspects = suspects
-        self._holding = holding
         self._begins = Together(self._tell_begins)
-
-    async def hear(self, request: Request) -> None:
-        """Wait for news of a worker's death, since the broker gives one of its tasks again.
-
-        Raises:
-            GivenBack: the worker stops.
-        """
-        if not self.runs(request):
-            await self._holding.wait(HEARD_S)
 
     def runs(self, request: Request) -> int:
         """Return how often a task has begun and never ended, as far as is known."""

@@ -35,6 +35,7 @@ from . import control, lanes, permits
 from .answers import Answers
 from .claims import Claims
 from .controlled import Controlled
+from .early_acks import EarlyAcks
 from .events import HEARTBEAT_S
 from .execution import Execution
 from .holding import Holding
@@ -196,6 +197,7 @@ class Worker(Controlled):
                     holding=holding,
                     claims=claims,
                     answers=answers,
+                    early_acks=EarlyAcks(taking, running),
                     record=self._record,
                 )
                 conf = self.app.conf

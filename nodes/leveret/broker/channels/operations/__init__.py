@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from leveret.amqp import spec
 
-from . import bindings, consumers, exchanges, queues, replies, transactions
+from . import acks, bindings, consumers, exchanges, queues, replies, transactions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -39,6 +39,8 @@ _OPERATIONS: Final = {
 
 def operation_of(channel: ChannelState, method: Method) -> Operation | None:
     """Return what carries out `method`, or None if nothing does."""
+    if isinstance(method, spec.QueueDeclare) and method.queue == acks.ACK_QUEUE:
+        return cast("Operation", acks.confirm_acks)
     return replies.operation_of(channel, method) or cast(
         "Operation | None", _OPERATIONS.get(type(method))
     )

@@ -138,6 +138,7 @@ async def change(channel: ChannelState, command: Command[_Changed]) -> Done[_Cha
 async def declare(channel: ChannelState, command: DeclareQueue) -> Done[Queue]:
     """Declare a queue; one that is exclusive is owned even if nobody waits for it any more."""
     await channel.publishing.all_routed()
+    await channel.services.catalog.wait_for_format(command)
     answers: list[Done[Queue] | Refusal] = []
     answered = trio.Event()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from weakref import WeakMethod
 
 from leveret.amqp import errors, spec
 from leveret.broker.arguments import decode_arguments
@@ -90,6 +91,7 @@ async def consume(
         is_hasty = method.arguments.get("x-durability") == "written"
         consumer.waits_for_sync = queue.shard > 0 and not is_hasty
     consumer.selector = selector
+    consumer.holding = WeakMethod(channel.consuming.held_by)
     consumer.timeout_ms = _timeout_of(method, where=where)
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     entry = ConsumerEntry(

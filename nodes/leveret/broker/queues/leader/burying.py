@@ -61,7 +61,7 @@ class Burying:
         self._annotations = annotations
         self._dead: deque[tuple[int, Reason]] = deque()
         """What is withdrawn, and is to be published."""
-        self._under_way = 0
+        self.under_way = 0
         """Dead letters that have not come home."""
         self._tried: set[int] = set()
         """Those among them that had to wait before."""
@@ -102,7 +102,7 @@ class Burying:
         """
         if letter.buried_by is not self:
             return
-        self._under_way -= 1
+        self.under_way -= 1
         sequence = letter.sequence
         assert sequence is not None, "the lead buries what was in the queue"
         was_tried = sequence in self._tried
@@ -160,7 +160,7 @@ class Burying:
         name = features.dead_letter_exchange
         exchange = None if name is None else context.exchange(features.vhost, name)
         lost = []
-        while self._dead and self._under_way < UNDER_WAY_MAX:
+        while self._dead and self.under_way < UNDER_WAY_MAX:
             sequence, reason = self._dead.popleft()
             location = self._state.locate(sequence)
             if location is None:
@@ -191,7 +191,7 @@ class Burying:
                 if (exchange is not None and tell(exchange, letter)) or (
                     exchange is None and context.park(features.vhost, letter)
                 ):
-                    self._under_way += 1
+                    self.under_way += 1
                     continue
                 context.recorder.unroutable(features.vhost, letter)
             self._tried.discard(sequence)

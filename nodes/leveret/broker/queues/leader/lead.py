@@ -32,6 +32,7 @@ from .consumer import Consumer, ConsumerKey, Delivery
 from .consumer_timeouts import ConsumerTimeouts
 from .departures import Departure
 from .dispatch import Dispatcher
+from .lifetime import Lifetime
 from .limits import Measuring, Sparing
 from .outlet import Outlet, read_records
 from .purging import purge
@@ -49,9 +50,6 @@ if TYPE_CHECKING:
     from leveret.broker.queues.seams import Destination, QueueContext, QueueLog
 
     from .outlet import Answer, HandOn, Parcel
-
-DELETE_AGAIN_MS: Final = 1_000
-"""After this the end of an unused queue is asked for again."""
 
 COUNT_HEADER: Final = "x-delivery-count"
 
@@ -96,7 +94,7 @@ class Lead:
         """A move of the mark is on its way through the log."""
         self._after_mark: list[Callable[[], None]] = []
         self._annotations = Annotations(log, context)
-        self._burying = Burying(
+        self.burying = Burying(
             self._state,
             features,
             queue_log=log,
@@ -108,8 +106,7 @@ class Lead:
         if features.single_active and self._state.mark > 1:  # somebody may have been active
             self.dispatcher.single.recall_until_ms = log.now_ms() + RECALL_MS
         self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
-        self._used_ms = log.now_ms()
-        """When somebody had to do with the queue last."""
+        self.lifetime = Lifetime(uid, features, self.dispatcher, log=log, context=context)
         self._sparing = Sparing(uid, log)
         self._measuring = Measuring(uid, log)
         if features.max_length_bytes is not None:
@@ -153,7 +150,7 @@ class Lead:
             if state is not None:
                 self._state = state
                 self.dispatcher.adopt(state)
-                self._burying.adopt(state)
+                self.burying.adopt(state)
                 self._state_known = True
         for effect in effects:
             if isinstance(effect, machine.Settled):
@@ -208,7 +205,8 @@ class Lead:
         if (
             has_lives
             or features.expires_ms is not None
-            or self._burying.again_ms is not None
+            or self.lifetime.grace_ends_ms is not None
+            or self.burying.again_ms is not None
             or dispatcher.single.recall_until_ms > now_ms
             or self._timeouts.next_look_ms is not None
             or (self._may_read_ahead and self._read_ahead.next_look_ms is not None)
@@ -240,12 +238,12 @@ class Lead:
         """
         if features.max_length_bytes is not None and self._features.max_length_bytes is None:
             self._measuring.begin(self._state)
-        self._features = features
+        self._features = self.lifetime.features = features
         self.dispatcher.change(features)
-        self._used_ms = now_ms = self._log.now_ms()
+        self.lifetime.used_ms = now_ms = self._log.now_ms()
         consumers = self.dispatcher.consumers.values()
         self._timeouts.change(features.consumer_timeout_ms, consumers, now_ms)
-        self._burying.change(features)
+        self.burying.change(features)
 
     def woken(self) -> None:
         """Note that the time came which this lead wanted to be woken at; `flush` follows."""
@@ -259,7 +257,7 @@ class Lead:
 
     def buried(self, letter: DeadLetter) -> None:
         """Note that a dead letter came home, stored or refused."""
-        self._burying.came_home(letter)
+        self.burying.came_home(letter)
 
     def _end(self, sequences: Sequence[int], reason: Reason) -> None:
         """Bury messages that are withdrawn, or drop them if the queue does not bury."""
@@ -270,7 +268,7 @@ class Lead:
                 self.departure(sequences).report("dropped", reason)
             self._drop(sequences)
         else:
-            self._burying.bury(sequences, reason)
+            self.burying.bury(sequences, reason)
 
     def departure(self, sequences: Iterable[int], *, to: int | None = None) -> Departure:
         """Prepare to trace that messages leave this queue, perhaps `to` another one."""
@@ -335,7 +333,7 @@ class Lead:
         if not self._state_known:
             return
         state, dispatcher, ending = self._state, self.dispatcher, self._sparing.ending
-        kept, kept_bytes = self._burying.kept
+        kept, kept_bytes = self.burying.kept
         body_bytes = 0
         if self._features.max_length_bytes is not None:
             body_bytes = dispatcher.other_bytes(without=ending) - kept_bytes
@@ -349,14 +347,9 @@ class Lead:
             self.dispatcher.next_alarm_ms,
             self._timeouts.next_look_ms,
             self._read_ahead.next_look_ms,
-            self._burying.look(now_ms),
+            self.burying.look(now_ms),
+            self.lifetime.check(now_ms),
         ]
-        if self._features.expires_ms is not None and not self.dispatcher.active:
-            ends_ms = self._used_ms + self._features.expires_ms
-            if ends_ms <= now_ms:
-                self._context.delete_queue(self.uid, _nothing)
-                ends_ms = now_ms + DELETE_AGAIN_MS
-            times.append(ends_ms)
         if self.dispatcher.single.recall_until_ms > now_ms:
             times.append(self.dispatcher.single.recall_until_ms)
         next_ms = min((time for time in times if time is not None), default=None)
@@ -373,7 +366,7 @@ class Lead:
                 self._outlet.reply(consumer.key[0], consumer.attachment, protocol.TimedOut(part))
             back = partial(self._give_back, consumer, delivered=True, failed=True)
             self.chores.do(back, sequences)
-            self._delete_if_unused(was_active, _nothing)
+            self.lifetime.consumer_left(was_active)
 
     # Deliveries
 
@@ -483,6 +476,8 @@ class Lead:
                 consumer = self.dispatcher.consumers.get((node, said.consumer))
                 if consumer is not None:
                     self.chores.do(partial(self._reject, consumer), said.sequences)
+            case protocol.Rejected():
+                self.chores.do(self._reject_ready, said.sequences)
             case protocol.Annotate():
                 self.chores.do(partial(self._annotate, node, said), said.sequences)
             case protocol.Claim():
@@ -508,9 +503,9 @@ class Lead:
                 # A client that cancelled the last consumer must not find the queue any more, and
                 # another one must find the messages.
                 done = partial(self._outlet.reply, node, said.request, protocol.Done())
-                self._once_back(partial(self._delete_if_unused, was_active, lambda _: done()))
+                self._once_back(partial(self.lifetime.consumer_left, was_active, lambda _: done()))
             case protocol.Attach():
-                self._used_ms = self.dispatcher.now_ms = self._log.now_ms()
+                self.lifetime.used_ms = self.dispatcher.now_ms = self._log.now_ms()
                 self._attach(node, said)
             case protocol.Get():
                 self._freshen()
@@ -545,7 +540,7 @@ class Lead:
 
     def _freshen(self) -> None:
         """Note that the queue is used, and let nothing be seen that has expired."""
-        now_ms = self._used_ms = self.dispatcher.now_ms = self._log.now_ms()
+        now_ms = self.lifetime.used_ms = self.dispatcher.now_ms = self._log.now_ms()
         if self.dispatcher.has_lives and not self.dispatcher.is_behind:
             self.dispatcher.look(now_ms)
             self._end(self.dispatcher.alarms(now_ms), "expired")
@@ -658,6 +653,11 @@ class Lead:
     def _reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         self._end(self.dispatcher.take_back(consumer, sequences, returns=False), "rejected")
 
+    def _reject_ready(self, sequences: Sequence[int]) -> None:
+        ready = self.dispatcher.ready_among(list(dict.fromkeys(sequences)))
+        self.dispatcher.withdraw(ready)
+        self._end(ready, "rejected")
+
     def _remove(self, consumer: Consumer | None) -> None:
         if consumer is not None:
             was_active = self.dispatcher.active
@@ -673,21 +673,15 @@ class Lead:
                 unseen = partial(self.dispatcher.give_back, consumer, delivered=False)
                 self.chores.do(unseen, [s for s in held if s not in seen])
                 self.chores.do(back, [s for s in held if s in seen])
-            self._delete_if_unused(was_active, _nothing)
-
-    def _delete_if_unused(self, was_active: int, then: Callable[[object], None]) -> None:
-        self._used_ms = self._log.now_ms()
-        if self._features.auto_delete and was_active and not self.dispatcher.active:
-            self._context.delete_queue(self.uid, then)
-        else:
-            then(None)
+            self.lifetime.consumer_left(was_active)
 
     def forget_node(self, node: int) -> None:
         """Take out the consumers of a node that is not there any more."""
         for key in [key for key in self._claims if key[0] == node]:
             del self._claims[key]
-        for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
-            self._remove(consumer)
+        with self.lifetime.in_doubt():
+            for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
+                self._remove(consumer)
         self.dispatcher.lose_node(node)
 
 

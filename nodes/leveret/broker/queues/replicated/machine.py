@@ -35,6 +35,8 @@ destination, lives, limit)``          lives that they have there, until it is fu
 ``(MEASURE, uid, first, sizes)``      these are the sizes of the bodies of messages from `first`
                                       on, where they are not known
 ``(ANNOTATE, uid, [[sequence, note]])`` replace the notes of these messages; needs format 4
+``(TAKE, uid, [first, last, …])``     as SETTLE, but the reply is ("taken", [first, last, …]): the
+                                      messages that lived until now; needs format 5
 ====================================  =====================================================
 
 The commands of the stream protocol are in `stream_commands`.
@@ -87,6 +89,8 @@ MOVE: Final = 14
 MEASURE: Final = 15
 ANNOTATE: Final = 32
 ANNOTATE_FORMAT: Final = 4
+TAKE: Final = 33
+TAKE_FORMAT: Final = 5
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -253,6 +257,11 @@ def _unpacked_sizes(packed: bytes) -> array[int]:
 def settle(uid: int, ranges: Iterable[Range]) -> bytes:
     """Return the command that ends the messages of `ranges`."""
     return _headed((SETTLE, uid, [bound for pair in ranges for bound in pair]))
+
+
+def take(uid: int, ranges: Iterable[Range]) -> bytes:
+    """Return the command that ends the messages of `ranges`, and replies which of them lived."""
+    return _headed((TAKE, uid, [bound for pair in ranges for bound in pair]))
 
 
 def returned(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None) -> bytes:
@@ -425,7 +434,7 @@ class ShardMachine:
             if uid in self.dropped:
                 return GONE
             return self._act(self._queue(uid), operation, head[2:], stamp_ms)
-        if operation == SETTLE:
+        if operation in {SETTLE, TAKE}:
             queue = self.queues.get(uid)
             if queue is None:
                 return GONE
@@ -433,7 +442,7 @@ class ShardMachine:
             killed = queue.settle(zip(bounds[::2], bounds[1::2], strict=True))
             if killed:
                 self._effects.append(Settled(uid, killed))
-            return OK
+            return OK if operation == SETTLE else ("taken", tuple(chain.from_iterable(killed)))
         if operation == MARK:
             if uid in self.dropped:
                 return GONE

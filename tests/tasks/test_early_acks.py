@@ -1,0 +1,80 @@
+"""A task with `acks_late=False` never starts twice."""
+
+from collections import Counter
+
+import pytest
+import trio
+
+from leveret.broker.channels.operations import acks
+from leveret.broker.connections import greeting
+from leveret.tasks import App
+from leveret.testing import broker, cluster
+from leveret.testing.tasks import worker
+
+
+def farm(starts, *, seconds, on_start=lambda: None):
+    app = App("farm", set_as_current=False)
+
+    @app.task(name="charge", acks_late=False)
+    async def charge(number):
+        starts[number] += 1
+        on_start()
+        await trio.sleep(seconds)
+
+    return app
+
+
+async def call(app, count):
+    for number in range(count):
+        await app.call_async(app.tasks["charge"].s(number))
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+async def test_not_even_if_its_node_fails_as_it_starts(autojump_clock, node):
+    starts = Counter()
+    async with cluster(3) as group:
+        first = farm(starts, seconds=1, on_start=group._nodes[node].crash)
+        second = farm(starts, seconds=1)
+        async with worker(first, group.urls[node - 1]):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(call, first, 1)
+                await trio.sleep(1)
+                async with worker(second, group.urls[node % 3], hostname="second@farm"):
+                    await trio.sleep(30)
+                await group.start(node)
+
+    assert {0: 1} == starts
+
+
+async def test_each_task_starts_once_in_a_rolling_restart(autojump_clock):
+    starts, total = Counter(), 400
+    first, second = farm(starts, seconds=0.2), farm(starts, seconds=0.2)
+    async with (
+        cluster(3) as group,
+        worker(first, group.url, concurrency=2),
+        worker(second, group.urls[1], concurrency=2, hostname="second@farm"),
+    ):
+        await call(first, total)
+        for node in (1, 2, 3):
+            await trio.sleep(1)
+            await group.stop(node)
+            await group.start(node)
+        assert len(starts) < total
+        await trio.sleep(60)
+
+    assert [1] * total == list(starts.values())
+
+
+@pytest.mark.parametrize("is_leveret", [True, False])
+async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeypatch, is_leveret):
+    starts, requests, tags_of = Counter(), [], acks._tags_of
+    monkeypatch.setattr(acks, "_tags_of", lambda method: requests.append(1) or tags_of(method))
+    if not is_leveret:
+        monkeypatch.delitem(greeting.CAPABILITIES, "confirmed_acks")
+    app = farm(starts, seconds=10)
+    async with broker() as node, worker(app, node.url, concurrency=50):
+        await call(app, 500)
+        await trio.sleep(200)
+
+    assert [1] * 500 == list(starts.values())
+    assert (0 < len(requests) < 100) if is_leveret else not requests
