@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from chaos.checkers import cluster, growth, messages, queues
 from chaos.checkers.linear import linearizable
+from chaos.checkers.repeats import repeats
 from chaos.checkers.silence import Gap, gaps, gaps_of_any_fault, silence
 from chaos.history import Event, Fault, Recovered, counts_of
 
@@ -101,6 +102,7 @@ def judge(
         *messages.refused(events),
         *messages.phantom(events),
         *messages.unmarked(events),
+        *repeats(events),
         *messages.disorder(events, one_consumer=one_consumer),
         *queues.accounts(events),
         *queues.exclusive(events, grace_s=limits.grace_s),

@@ -41,6 +41,7 @@ SHAPES: Final[dict[str, Shape]] = {
     "restart": Shape("one", hold_s=(0.0, 1.0)),
     "wipe": Shape("one", hold_s=(0.1, 1.0), has_company=False, weight=2),
     "transfer": Shape("one", is_down=False, hold_s=(0.0, 0.1)),
+    "rolling-restart": Shape("all", is_down=False, hold_s=(0.0, 0.1), has_company=False, weight=1),
     # The network between hosts of their own.
     "cut-off": Shape(),
     "partition": Shape(),

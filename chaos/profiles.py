@@ -44,6 +44,8 @@ PROFILES: Final = {
     "written": Profile(
         60.0, 60.0, ("kill", "stop", "restart", "cut-off", "power"), GENEROUS, is_written=True
     ),
+    # Nothing fails, so nothing may be delivered twice.
+    "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), GENEROUS),
     "nightly": Profile(900.0, 190.0, OTHERS, PROMISED),
     "hour": Profile(3600.0, 190.0, OTHERS, PROMISED),
     # What a team's cluster does in a week: mostly nothing goes wrong, and nothing may grow.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
-from chaos.nemesis import disks, membership, network, processes, resources, sequences
+from chaos.nemesis import disks, membership, network, planned_work, processes, resources, sequences
 from chaos.nemesis.fault import Fault
 
 Need = Literal["hosts", "iptables", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
@@ -27,6 +27,7 @@ KINDS: Final[dict[str, Kind]] = {
     "restart": Kind(processes.restart),
     "wipe": Kind(processes.wipe),
     "transfer": Kind(processes.transfer),
+    "rolling-restart": Kind(planned_work.rolling_restart),
     "cut-off": Kind(network.cut_off, ("hosts", "iptables")),
     "partition": Kind(network.partition, ("hosts", "iptables")),
     "one-way": Kind(network.one_way, ("hosts", "iptables")),

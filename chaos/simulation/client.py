@@ -151,6 +151,9 @@ class Client:
                 raise AssertionError(f"the broker broke the protocol: {event}")
         return event
 
+    has_ended_in_order = False
+    """The node has answered `close`, so it has read all that was sent before."""
+
     async def close(self) -> None:
         """Close the connection in order; within a second, whatever happens."""
         with trio.move_on_after(1):
@@ -161,6 +164,7 @@ class Client:
                 )
                 while True:
                     await self._expect(0, spec.ConnectionCloseOk)
+                    self.has_ended_in_order = True
                     break
             except (Gone, Refused):
                 pass

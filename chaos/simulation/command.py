@@ -11,6 +11,7 @@ from contextlib import closing
 
 import click
 
+from chaos.simulation import planned_work
 from chaos.simulation.faults import KINDS
 from chaos.simulation.fleet import Job, Summary, run_job, run_seeds, run_with_and_without
 from chaos.simulation.mutations import MUTATIONS, mutated
@@ -35,10 +36,15 @@ def _seeds(text: str) -> range:
 
 def _kinds(text: str) -> tuple[str, ...]:
     kinds = tuple(text.split(",")) if text else KINDS
-    unknown = [kind for kind in kinds if kind not in KINDS]
+    known = (*KINDS, *planned_work.KINDS)
+    unknown = [kind for kind in kinds if kind not in known]
     if unknown:
         raise click.BadParameter(
-            f"{', '.join(unknown)}: there is no such fault; there are {', '.join(KINDS)}"
+            f"{', '.join(unknown)}: there is no such fault; there are {', '.join(known)}"
+        )
+    if {*kinds} & {*KINDS} and {*kinds} & {*planned_work.KINDS}:
+        raise click.BadParameter(
+            f"{' and '.join(planned_work.KINDS)} allow no repeats, so they run without other faults"
         )
     return kinds
 

@@ -114,7 +114,8 @@ def run_job(job: Job) -> Summary:
         simulated_s=simulated_s,
         cpu_s=time.process_time() - began_s,
         counts=counts,
-        faults=tuple(f"{f.at_s:.1f}:{f.kind}/{f.node}/{f.long_s:.1f}" for f in planned.faults),
+        faults=tuple(f"{f.at_s:.1f}:{f.kind}/{f.node}/{f.long_s:.1f}" for f in planned.faults)
+        or planned.planned,
     )
 
 

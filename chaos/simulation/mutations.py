@@ -21,6 +21,7 @@ from typing import Final
 
 from chaos.simulation.faults import KINDS
 from chaos.simulation.placements import KINDS as PLACED
+from chaos.simulation.planned_work import KINDS as PLANNED_WORK
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,7 @@ _JOURNAL: Final = "leveret.consensus.raft.core:CoreJournal."
 _MEMBER: Final = "leveret.consensus.group.member:Member."
 _VOUCHING: Final = "leveret.consensus.raft.vouching:Vouching."
 _SESSIONS: Final = "leveret.consensus.state.sessions:"
+_QUEUES: Final = "leveret.broker.queues."
 _DISPATCH: Final = "leveret.broker.queues.leader.dispatch:Dispatcher."
 _HANDOVER: Final = "leveret.broker.queues.leader.handover:hand_over"
 _INTAKE: Final = "leveret.broker.queues.intake:Intake."
@@ -190,8 +192,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             'state.mark = cast("int", mark)',
             "del mark",
         ),
-        kinds=("kill-leader", "stop", "kill-two"),
-        seeds=(1, 2),
+        simulator="scene",
     ),
     "trimmed-too-early": Mutation(
         "the log is trimmed before a snapshot covers it",
@@ -292,6 +293,33 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         kinds=("kill", "isolate", "one-way", "reset"),
         seeds=(12, 57, 44),
+    ),
+    "no-recovery": Mutation(
+        "a new leader delivers before the nodes have reported what their consumers have",
+        Edit(_QUEUES + "queue:QueueActor._nodes_to_ask", "not self._log.is_durable", "True"),
+        kinds=PLANNED_WORK,
+        seeds=(0, 1, 2),
+    ),
+    "report-before-acks": Mutation(
+        "a node reports to a new leader before its consumers are attached and its acks are stored",
+        Edit(_QUEUES + "recovery:Reporter.report", "desk.was_used", "False"),
+        Edit(
+            _QUEUES + "recovery:Recovery.is_complete",
+            "return self._is_flushed",
+            "return not self.awaited",
+        ),
+        kinds=PLANNED_WORK,
+        seeds=(0, 1, 2),
+    ),
+    "held-not-reported": Mutation(
+        "a consumer is attached to a new leader without the messages that it holds",
+        Edit(
+            "leveret.broker.channels.consuming:Consuming.leader_changed",
+            "self.held_by(consumer)",
+            "[]",
+        ),
+        kinds=PLANNED_WORK,
+        seeds=(3,),
     ),
     "mark-ignored": Mutation(
         "a new leader takes everything for never delivered",

@@ -13,9 +13,10 @@ import trio
 
 from chaos.checkers import cluster, messages
 from chaos.checkers.linear import linearizable
+from chaos.checkers.repeats import repeats
 from chaos.checkers.streams import streams
 from chaos.history import Deliver, Event, Fault, History, Publish, Replica, counts_of
-from chaos.simulation import placements, removals
+from chaos.simulation import placements, planned_work, removals
 from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.chunks import ChunkClients, draw_chunks
 from chaos.simulation.faults import KINDS, Nemesis, Planned, draw
@@ -55,6 +56,7 @@ class Plan:
     has_written: whether the queue `WRITTEN` doesn't wait for disks. It shares its log with the
         other queue, which must keep all promises.
     has_amqp10: whether the clients of the queues use AMQP 1.0 instead of AMQP 0-9-1.
+    planned: the steps of planned work; a seed that has some has no faults.
     """
 
     seed: int
@@ -71,6 +73,7 @@ class Plan:
     placement: placements.Placement | None = None
     has_written: bool = False
     has_amqp10: bool = False
+    planned: tuple[str, ...] = ()
 
     @property
     def has_chunks(self) -> bool:
@@ -107,6 +110,8 @@ def plan(seed: int, *, kinds: tuple[str, ...] = KINDS, nodes: int | None = None)
     kinds: the faults to draw from.
     nodes: how many, instead of drawing (mostly three).
     """
+    if steps := planned_work.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
+        return replace(plan(seed, kinds=(), nodes=nodes), planned=steps, installs=())
     rng = Random(f"plan/{seed}")
     count = rng.choice((3,) * 15 + (5,))
     horizon_s = rng.uniform(3.0, 6.0)
@@ -184,6 +189,8 @@ def simulate(plan: Plan, *, show: Callable[[str], None] | None = None) -> Result
     )
     simulated_s, problems, counts = ends[0]
     problems += judge(_without_written(history.events) if plan.may_lose else history.events)
+    if plan.planned:
+        problems += repeats(history.events)
     counts += counts_of(history.events)
     counts.update("faults" for event in history.events if isinstance(event, Fault))
     return Result(plan, problems, trace.digest, simulated_s, counts, history)
@@ -257,6 +264,7 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
             async with trio.open_nursery() as disturbing:
                 disturbing.start_soon(Nemesis(world, history).run, list(plan.faults))
                 problems += await install(world, [step for step in plan.installs if step.at_s])
+            problems += await planned_work.run(world, history, plan.planned)
             await trio.sleep(0.5)
             healed_s = trio.current_time()
             world.trace("healed")

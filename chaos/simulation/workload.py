@@ -16,6 +16,7 @@ import trio
 from chaos.history import (
     Deliver,
     Depth,
+    Ended,
     History,
     MessageId,
     Operation,
@@ -218,6 +219,8 @@ class Clients:
             try:
                 async with self.connected(rng.choice(self.world.nodes)) as client:
                     await consumer.run(client)
+                if client.has_ended_in_order:
+                    self.history.add(Ended(trio.current_time(), queue, f"{name}.{session}"))
             except (Gone, Refused):
                 await self._listen_pause(rng)
 

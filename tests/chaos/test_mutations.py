@@ -159,6 +159,7 @@ def unmarked_twice() -> set[int]:
     state.mark = 1
     unmarked: list[int] = []
     for mark in (4, 100):
+        state = QueueState.from_wire(state.to_wire())  # each leader starts from a snapshot
         dispatcher = Dispatcher(state)
         state.mark = mark
         dispatcher.add(Consumer((1, 1), prefetch=0, no_ack=False, exclusive=False))
@@ -173,6 +174,8 @@ def test_what_two_leaders_deliver_is_marked_the_second_time() -> None:
 
     with mutated("delivered-beyond-the-mark"):
         assert unmarked_twice() == {4, 5}
+    with mutated("snapshot-forgets-mark"):
+        assert unmarked_twice() == {1, 2, 3}
 
 
 def test_a_reader_never_holds_more_than_its_prefetch_whoever_leads() -> None:
