@@ -102,20 +102,19 @@ def worker(*options):
 def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
     with worker("--pidfile", "w.pid") as started:
         lost = [farm.dies.apply_async(link_error=farm.note_error.s()) for _ in range(3)]
-        early = farm.dies_early.delay()
         others = [farm.works.delay(number) for number in range(10)]
 
         for result in lost:
             with pytest.raises(WorkerLostError, match="SIGKILL"):
                 result.get(timeout=60)
+        # Not earlier: a callback that is interrupted by the death of its process has to run again.
         with pytest.raises(WorkerLostError, match="exit code 7"):
-            early.get(timeout=60)
+            farm.dies_early.delay().get(timeout=60)
         assert list(range(10)) == [result.get(timeout=60) for result in others]
         # One process may run two of them before anybody knows of the function.
         assert farm.notes()["dies"] <= 5
         assert 1 == farm.notes()["dies_early"]
-        # A callback that ended some milliseconds before its process was killed may run again.
-        assert 3 <= farm.notes()["WorkerLostError"]
+        assert 3 == farm.notes()["WorkerLostError"]
         called = farm.calls.delay()
         assert [called.get(timeout=60)] == [child.id for child in called.children]
         assert started.pid == farm.process.delay().get(timeout=60)

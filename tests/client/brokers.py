@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Protocol
 
 from tests.support import nodes
-from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess, NodeFailed, answers_amqp, free_port
 
 RABBITMQ_START_WITHIN_S = 180.0
@@ -52,14 +51,12 @@ class Nodes:
         self.heal()
 
     def heal(self) -> None:
-        stopped = [member for member in self.members if not member.is_running]
-        for member in stopped:
-            member.kill()
-            member.launch()
+        for member in self.members:
+            if not member.is_running:
+                member.kill()
+                member.launch()
         for member in self.members:
             member.wait_ready()
-        if stopped and len(self.members) > 1:
-            wait_spread(self.members)
 
     def stop(self) -> None:
         for member in self.members:

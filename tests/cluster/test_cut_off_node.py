@@ -100,9 +100,9 @@ def test_a_cut_off_node_blocks_its_publishers_and_confirms_all_once_when_it_is_b
     consumer = consume(cluster.url(place + 1), name)
     consumer.wait_distinct(publisher.next + 50)
     consumer.close()
-    # The node may get its leadership back meanwhile. Then some messages come again, marked.
+    assert len(consumer.distinct) == len(consumer.deliveries)
     near = [delivery for delivery in consumer.deliveries if delivery[0] < FAR]
     verdict = judge(publisher.next, publisher.confirmed, near)
     assert verdict.is_clean, verdict
-    assert list(range(publisher.next)) == list(dict.fromkeys(number for number, _ in near))
+    assert list(range(publisher.next)) == [number for number, _ in near]
     assert set(range(FAR, FAR + 50)) <= consumer.distinct

@@ -157,9 +157,7 @@ def test_a_minority_confirms_nothing_and_everything_once_it_is_a_majority_again(
     consumer = consume(cluster.url(0), name)
     consumer.wait_distinct(publisher.next + 50)
     assert set(range(publisher.next)) | set(range(FAR, FAR + 50)) == consumer.distinct
-    # The node that is back may take the leadership. Then some messages come again, marked.
-    unmarked = [number for number, is_marked in consumer.deliveries if not is_marked]
-    assert len(set(unmarked)) == len(unmarked)
+    assert len(consumer.distinct) == len(consumer.deliveries)
 
 
 def test_what_was_acked_over_any_node_never_comes_again(

@@ -7,7 +7,6 @@ import pytest
 from leveret.tasks import App
 from tests.foreign.conftest import WITHIN_S, noted, wait_until
 from tests.foreign.task_kills import FARM, Workers, run
-from tests.support.leaders import wait_spread
 
 
 @pytest.mark.parametrize("victim", ["worker", "leader"])
@@ -16,7 +15,6 @@ def test_killed_processes_lose_no_task(cluster, tmp_path, victim):
 
 
 def test_a_long_task_runs_once_though_its_worker_loses_its_node(cluster, tmp_path):
-    wait_spread(cluster.members)
     (tmp_path / "farm.py").write_text(FARM)
     runs = tmp_path / "runs-long"
     workers = Workers(tmp_path, cluster.urls, tmp_path / "runs")
