@@ -245,3 +245,17 @@ def test_a_frozen_subscriber_delays_no_confirm_and_misses_nothing_if_it_returns(
         assert sent == await received(world, home)
 
     play(main)
+
+
+def test_writes_that_block_the_loop_count_as_a_slow_disk() -> None:
+    async def main(world: World) -> None:
+        sick, other, _ = await start(world)
+        client = await connected(world, other)
+        for _ in range(3):
+            assert not is_slow(world, sick)
+            world.hosts[sick].disk.blocked_s += 0.4
+            await publish_for(client, 0.2, within_s=1)
+
+        assert await until(lambda: world.leader(SHARD) != sick, within_s=1)
+
+    play(main)
