@@ -21,7 +21,8 @@ runtime parameters, and which nodes have a copy of which group. 4: shards keep t
 stored offsets and consumer groups of the stream protocol, members apply early entries, and a
 new queue can prefer some shards. Shards also keep the notes of messages. 5: members repair
 damaged records from each other, and the catalog replaces password hashes. It also replicates
-durable auto-delete queues; shards confirm acknowledgements, and nodes report to new leaders."""
+durable auto-delete queues; shards confirm acknowledgements, and nodes report to new leaders.
+Links between nodes are resumed and relayed."""
 
 
 @dataclass(frozen=True, slots=True)
