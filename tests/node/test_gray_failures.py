@@ -102,16 +102,17 @@ def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
     play(main)
 
 
-def test_slow_disks_still_elect_a_leader() -> None:
+@pytest.mark.parametrize(("nodes", "sync_s"), [(3, 0.7), (3, 2.0), (5, 0.7)])
+def test_slow_disks_still_elect_a_leader(nodes: int, sync_s: float) -> None:
     async def main(world: World) -> None:
-        leader, other, _ = await start(world)
-        set_syncs(world, 2)
+        leader, other, *_ = await start(world)
+        set_syncs(world, sync_s)
         world.hold_down(leader)
         world.kill(leader)
 
         assert await is_confirmed(await connected(world, other), QUEUE, b"x", 30)
 
-    play(main)
+    play(main, nodes=nodes)
 
 
 def test_a_leader_whose_disk_hangs_right_after_its_election_steps_down() -> None:

@@ -25,6 +25,10 @@ random, so that two followers seldom stand at once; a hint only, since the pre-v
 CROSSING_S = 0.25
 """Two members that ask each other within this time may both be agreed to: then one goes first."""
 
+SYNC_WAITS = 3
+SYNC_WAIT_MAX_S = 10.0
+"""If syncing a vote takes long, the election gets so many times as long, up to this limit."""
+
 
 class Elections:
     """The election clock of one member of one group. All times are of one monotonic clock.
@@ -54,6 +58,8 @@ class Elections:
         self._voters: Collection[NodeId] = ()
         # The leader told us to stand: our vote requests pass by the others' stickiness.
         self.is_transfer = False
+        self._syncing_since_s: float | None = None
+        self._undisturbed_until_s = NEVER_S
 
     def start(self, now_s: float, *, is_alone: bool) -> None:
         """Begin to wait. The only voter stands at once, for nobody else could lead."""
@@ -68,6 +74,7 @@ class Elections:
     def heard(self, now_s: float, *, is_newer_term: bool) -> None:
         """A leader spoke: it is alive, and a pre-vote under way is void."""
         self._heard_s = now_s
+        self._undisturbed_until_s = NEVER_S
         self._asked_term = 0
         if is_newer_term:
             self.is_transfer = False
@@ -92,6 +99,24 @@ class Elections:
         """The leader hands over to us."""
         self.is_transfer = True
         self._asked_term = 0
+
+    def note_vote_sync(self, now_s: float, *, is_syncing: bool) -> None:
+        """Note at each tick whether a vote, or a request for votes, waits for the disk.
+
+        The other disks may be just as slow. Then a new election would overtake each one.
+        """
+        if not is_syncing:
+            self._syncing_since_s = None
+        elif self._syncing_since_s is None:
+            self._syncing_since_s = now_s
+        else:
+            wait_s = min(SYNC_WAITS * (now_s - self._syncing_since_s), SYNC_WAIT_MAX_S)
+            self._undisturbed_until_s = now_s + wait_s
+            self.postpone(self._undisturbed_until_s)
+
+    def is_slow_election(self, now_s: float) -> bool:
+        """Whether an election that waits for slow disks may still be under way."""
+        return now_s < self._undisturbed_until_s
 
     def is_due(self, now_s: float) -> bool:
         """Whether the timeout has passed without a leader."""

@@ -283,6 +283,8 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
 
     def _raise_term(self, peer: NodeId, term: int) -> None:
         """Make the core step down into a newer term: a vote request that no log can grant."""
+        if self.core.is_leader:  # the timer of an idle leader ran out long ago
+            self._elections.postpone(self.core.now_s)
         self._request_vote(peer, term, -1, -1)
 
     def _request_vote(self, peer: NodeId, term: int, last_index: int, last_term: int) -> None:
@@ -414,10 +416,6 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             return True
         return self.core.leader is not None and self._elections.hears_leader(self.core.now_s)
 
-    def _is_syncing_vote(self) -> bool:
-        """Whether a vote waits for the disk. If disks are slow, elections must wait for it."""
-        return any(isinstance(message, Vote | VoteRequest) for _, _, message in self.held)
-
     def _receive_pre_vote_request(self, peer: NodeId, message: PreVoteRequest) -> None:
         core, last = self.core, self._log.last_index
         theirs, ours = (message.last_term, message.last_index), (self._log.term_at(last), last)
@@ -425,7 +423,7 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
             message.term > core.term
             and self.links.may_vote()
             and not self._is_sticky()
-            and not self._is_syncing_vote()
+            and not self._elections.is_slow_election(core.now_s)
             and theirs >= ours
             # Of unequal logs one is refused already; of equal ones somebody has to go first.
             and (theirs > ours or self._elections.gives_way(peer, message.term, core.now_s))
@@ -437,9 +435,13 @@ class Guard(Transport):  # type: ignore[misc]  # the base class is untyped
     def tick(self) -> None:
         """Ask around for an election when the time has come."""
         now_s, elections = self.core.now_s, self._elections
+        is_syncing = self.core.leader is None and any(
+            isinstance(message, Vote | VoteRequest) for _, _, message in self.held
+        )
+        elections.note_vote_sync(now_s, is_syncing=is_syncing)
         if self.core.is_leader or not self.links.has_vote:
             elections.postpone(now_s)
-        elif elections.is_due(now_s) and not self._is_syncing_vote():
+        elif elections.is_due(now_s):
             term, last = self.core.term + 1, self._log.last_index
             is_majority = elections.ask(now_s, term, self.links.configuration.voters)
             request = PreVoteRequest(term, last, self._log.term_at(last))

@@ -18,10 +18,8 @@ log = logging.getLogger(__name__)
 CHANNEL: Final = "disk health"
 
 HANG_S: Final = 1.0
-"""A single sync that takes this long makes a disk slow."""
 CRAWL_S: Final = 0.3
-CRAWLS: Final = 3
-"""So do this many of the recent syncs, if each takes `CRAWL_S`."""
+"""A disk is slow once the recent syncs that took `CRAWL_S` or more add up to `HANG_S`."""
 NOTABLE_S: Final = 0.2
 """Shorter syncs count as taking no time."""
 SAMPLES: Final = 6
@@ -94,9 +92,11 @@ class DiskHealth:
 
     def _judge(self) -> None:
         waited_s = round(self._waited_s, 1)
-        sync_s = max([waited_s if waited_s >= NOTABLE_S else 0.0, *self._samples])
-        crawls = sum(sample >= CRAWL_S for sample in self._samples)
-        is_slow = sync_s >= (CRAWL_S if self.is_slow or crawls >= CRAWLS else HANG_S)
+        if waited_s < HANG_S:  # a loop that is always late must still notice a hang
+            waited_s = round(self._waited_s - self._late_s, 1)
+        recent = [waited_s if waited_s >= NOTABLE_S else 0.0, *self._samples]
+        sync_s, crawled_s = max(recent), sum(one for one in recent if one >= CRAWL_S)
+        is_slow = crawled_s >= (CRAWL_S if self.is_slow else HANG_S)
         if not any(self._samples):
             self._samples.clear()
         if is_slow and not self.is_slow:

@@ -162,7 +162,7 @@ class Leadership:
             if self._node in self._leaving():
                 continue
             self._relieve(now_s)
-            if self._disk.is_slow or now_s < self._slow_until_s + self._probation_s:
+            if self._disk.sync_s or now_s < self._slow_until_s + self._probation_s:
                 continue
             for group in self._groups:
                 if self._is_to_ask(group, now_s) and group.member.seek_leadership():
