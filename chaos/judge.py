@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from chaos.checkers import cluster, growth, messages, queues
+from chaos.checkers.delays import delays
 from chaos.checkers.linear import linearizable
 from chaos.checkers.repeats import repeats
 from chaos.checkers.silence import Gap, gaps, gaps_of_any_fault, silence
@@ -111,6 +112,7 @@ def judge(
         *cluster.recovery(events, within_s=limits.recovery_s),
         *cluster.replicas(events),
         *silence(events, nodes=nodes, within_s=limits.silence_s),
+        *delays(events, within_s=limits.silence_s),
         *linearizable(events),
         *growth.tasks(events),
         *(() if limits.may_grow else growth.growth(events)),

@@ -47,6 +47,7 @@ SHAPES: Final[dict[str, Shape]] = {
     "partition": Shape(),
     "one-way": Shape("one"),
     "bridge": Shape("all"),
+    "broken-link": Shape("one", is_down=False, hold_s=(4.0, 9.0), has_company=False, weight=2),
     "loss": Shape("all"),
     "slow-link": Shape("one"),
     "delay": Shape("any"),
@@ -62,6 +63,7 @@ SHAPES: Final[dict[str, Shape]] = {
     "blackout": Shape("all", hold_s=(0.1, 2.0), has_company=False),
     "sync-fails": Shape("one", hold_s=(0.5, 3.0)),
     "slow-disk": Shape("minority", hold_s=(0.5, 5.0)),
+    "hanging-disk": Shape("one", hold_s=(4.0, 9.0), has_company=False, weight=2),
     # Several in a row.
     "lone-copy": Shape("all", hold_s=(1.0, 3.0), has_company=False, weight=2),
     "lost-settler": Shape("all", hold_s=(0.5, 2.0), has_company=False, weight=2),

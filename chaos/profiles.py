@@ -46,6 +46,7 @@ PROFILES: Final = {
     ),
     # Nothing fails, so nothing may be delivered twice.
     "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), GENEROUS),
+    "gray": Profile(60.0, 60.0, ("hanging-disk", "broken-link"), PROMISED),
     "nightly": Profile(900.0, 190.0, OTHERS, PROMISED),
     "hour": Profile(3600.0, 190.0, OTHERS, PROMISED),
     # What a team's cluster does in a week: mostly nothing goes wrong, and nothing may grow.

@@ -8,6 +8,7 @@ Commands on standard input, one a line, answered by one line each:
                 of those behind it some, and the last of them is torn
     fail N      the next N syncs of files fail with EIO
     slow MS     each sync takes so long
+    hang        no sync ends until the next `slow`
     end         unmount and end, nothing is lost
 """
 
@@ -46,6 +47,7 @@ class LossyDisk(pyfuse3.Operations):
         self.changes = Changes(root)
         self.failing = 0
         self.sync_s = 0.0
+        self.recovered: trio.Event | None = None
         self._root = str(root)
         self._inodes: dict[int, int] = {}
         """Of the open files, by descriptor."""
@@ -181,6 +183,8 @@ class LossyDisk(pyfuse3.Operations):
         inode = self._inodes[fd]
         # What is written while it takes its time is not part of it.
         under_way = [write for write in self.changes.writes if write.inode == inode]
+        if self.recovered is not None:
+            await self.recovered.wait()
         await trio.sleep(self.sync_s)
         if self.failing:
             self.failing -= 1
@@ -234,6 +238,10 @@ async def _obey(disk: LossyDisk) -> None:
                 disk.failing = int(count)
             case ["slow", milliseconds]:
                 disk.sync_s = float(milliseconds) / 1000
+                if disk.recovered is not None:
+                    disk.recovered.set()
+            case ["hang"]:
+                disk.recovered = trio.Event()
             case _:
                 return
         print("done", flush=True)

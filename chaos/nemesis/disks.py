@@ -68,3 +68,14 @@ async def slow_disk(target: Target) -> AsyncIterator[None]:
     yield
     for disk in disks:
         await trio.to_thread.run_sync(disk.tell, "slow 0")
+
+
+@asynccontextmanager
+async def hang_disk(target: Target) -> AsyncIterator[None]:
+    """No sync ends."""
+    (disk,) = on_disks(target, target.nodes)
+    await trio.to_thread.run_sync(disk.tell, "hang")
+    try:
+        yield
+    finally:
+        disk.tell("slow 0")  # also if the run is interrupted: nothing can kill a process in a sync

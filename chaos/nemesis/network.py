@@ -98,6 +98,12 @@ def bridge(target: Target) -> AbstractAsyncContextManager[None]:
     return _ruled([*_deaf(one, other), *_deaf(other, one)])
 
 
+def break_link(target: Target) -> AbstractAsyncContextManager[None]:
+    """A node doesn't hear one other node; in half of the cases, that one doesn't hear it either."""
+    one, other = target.nodes, [target.rng.choice(target.others)]
+    return _ruled([*_deaf(one, other), *(_deaf(other, one) if target.rng.random() < 0.5 else ())])
+
+
 def lose_packets(target: Target) -> AbstractAsyncContextManager[None]:
     """Packets get lost on their way to all nodes."""
     chance = f"{target.rng.uniform(*LOSS):.3f}"

@@ -11,7 +11,7 @@ from contextlib import closing
 
 import click
 
-from chaos.simulation import planned_work
+from chaos.simulation import gray_failures, planned_work
 from chaos.simulation.faults import KINDS
 from chaos.simulation.fleet import Job, Summary, run_job, run_seeds, run_with_and_without
 from chaos.simulation.mutations import MUTATIONS, mutated
@@ -36,7 +36,7 @@ def _seeds(text: str) -> range:
 
 def _kinds(text: str) -> tuple[str, ...]:
     kinds = tuple(text.split(",")) if text else KINDS
-    known = (*KINDS, *planned_work.KINDS)
+    known = (*KINDS, *planned_work.KINDS, *gray_failures.KINDS)
     unknown = [kind for kind in kinds if kind not in known]
     if unknown:
         raise click.BadParameter(
@@ -45,6 +45,11 @@ def _kinds(text: str) -> tuple[str, ...]:
     if {*kinds} & {*KINDS} and {*kinds} & {*planned_work.KINDS}:
         raise click.BadParameter(
             f"{' and '.join(planned_work.KINDS)} allow no repeats, so they run without other faults"
+        )
+    if {*kinds} & {*gray_failures.KINDS} and {*kinds} - {*gray_failures.KINDS}:
+        raise click.BadParameter(
+            f"{', '.join(gray_failures.KINDS)} must not delay confirms, so they run without other "
+            "faults. To combine faults, use slow-disk and bridge"
         )
     return kinds
 

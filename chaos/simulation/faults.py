@@ -17,6 +17,8 @@ from chaos.simulation.world import CALM_SYNC_S, World, until
 from leveret.transport import NodeId
 
 SLOW_SYNC_S: Final = (0.05, 0.6)
+HANGS_FROM_S: Final = 1.5
+"""A disk that is slow for longer than this hangs."""
 ROTTING: Final = ("segments/", "snapshots/")
 DISK_LOSSES: Final = frozenset({"wipe", "rot", "replace"})
 COPIES: Final = 3
@@ -216,6 +218,8 @@ class Nemesis:
     async def slow_disk(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
         faults = self._world.hosts[node].disk.faults
         faults.sync_s = SLOW_SYNC_S
+        if long_s > HANGS_FROM_S:
+            faults.hangs_until_s = trio.current_time() + long_s
         await trio.sleep(long_s)
         faults.sync_s = CALM_SYNC_S
         return (node,)

@@ -115,7 +115,8 @@ def run_job(job: Job) -> Summary:
         cpu_s=time.process_time() - began_s,
         counts=counts,
         faults=tuple(f"{f.at_s:.1f}:{f.kind}/{f.node}/{f.long_s:.1f}" for f in planned.faults)
-        or planned.planned,
+        or planned.planned
+        or tuple(filter(None, [planned.gray_failure])),
     )
 
 

@@ -65,6 +65,7 @@ _GUARD: Final = "leveret.consensus.raft.guard:Guard."
 _EARLY: Final = "leveret.consensus.raft.early:Early."
 _JOURNAL: Final = "leveret.consensus.raft.core:CoreJournal."
 _MEMBER: Final = "leveret.consensus.group.member:Member."
+_LEADERSHIP: Final = "leveret.consensus.replicas.leadership:Leadership."
 _VOUCHING: Final = "leveret.consensus.raft.vouching:Vouching."
 _SESSIONS: Final = "leveret.consensus.state.sessions:"
 _QUEUES: Final = "leveret.broker.queues."
@@ -320,6 +321,32 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         kinds=PLANNED_WORK,
         seeds=(3,),
+    ),
+    "hanging-disk-leads": Mutation(
+        "a node whose disk hangs keeps its leaders",
+        Edit(_LEADERSHIP + "tick", "self._give_up(group)", "pass"),
+        kinds=("hanging-disk",),
+        seeds=(1,),
+    ),
+    "slow-disks-swap-leaders": Mutation(
+        "a node with a slow disk gives its leaders to nodes that are just as slow",
+        Edit(_LEADERSHIP + "_give_up", "self._disk.is_faster_on", "None"),
+        kinds=("all-disks-slow",),
+        seeds=(1,),
+    ),
+    "no-relay": Mutation(
+        "nobody relays a broken link",
+        Edit("leveret.transport.relay:Relays.to", "links.get(node)", "False"),
+        kinds=("broken-link",),
+        seeds=(1,),
+    ),
+    "one-way-unnoticed": Mutation(
+        "a link counts as working as long as something arrives on it",
+        Edit(
+            "leveret.transport.link:Link.tick", "self._stale_ticks += self._has_stale_ack", "pass"
+        ),
+        kinds=("broken-link",),
+        seeds=(1,),
     ),
     "mark-ignored": Mutation(
         "a new leader takes everything for never delivered",

@@ -16,7 +16,7 @@ from chaos.checkers.linear import linearizable
 from chaos.checkers.repeats import repeats
 from chaos.checkers.streams import streams
 from chaos.history import Deliver, Event, Fault, History, Publish, Replica, counts_of
-from chaos.simulation import placements, planned_work, removals
+from chaos.simulation import gray_failures, placements, planned_work, removals
 from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.chunks import ChunkClients, draw_chunks
 from chaos.simulation.faults import KINDS, Nemesis, Planned, draw
@@ -57,6 +57,7 @@ class Plan:
         other queue, which must keep all promises.
     has_amqp10: whether the clients of the queues use AMQP 1.0 instead of AMQP 0-9-1.
     planned: the steps of planned work; a seed that has some has no faults.
+    gray_failure: a slow disk or a broken link; a seed that has one has no other faults.
     """
 
     seed: int
@@ -74,6 +75,7 @@ class Plan:
     has_written: bool = False
     has_amqp10: bool = False
     planned: tuple[str, ...] = ()
+    gray_failure: str = ""
 
     @property
     def has_chunks(self) -> bool:
@@ -112,6 +114,8 @@ def plan(seed: int, *, kinds: tuple[str, ...] = KINDS, nodes: int | None = None)
     """
     if steps := planned_work.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
         return replace(plan(seed, kinds=(), nodes=nodes), planned=steps, installs=())
+    if kind := gray_failures.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
+        return replace(plan(seed, kinds=(), nodes=nodes), gray_failure=kind, installs=())
     rng = Random(f"plan/{seed}")
     count = rng.choice((3,) * 15 + (5,))
     horizon_s = rng.uniform(3.0, 6.0)
@@ -265,6 +269,7 @@ async def _play(world: World, plan: Plan, history: History) -> list[str]:
                 disturbing.start_soon(Nemesis(world, history).run, list(plan.faults))
                 problems += await install(world, [step for step in plan.installs if step.at_s])
             problems += await planned_work.run(world, history, plan.planned)
+            problems += await gray_failures.run(clients, plan.gray_failure)
             await trio.sleep(0.5)
             healed_s = trio.current_time()
             world.trace("healed")

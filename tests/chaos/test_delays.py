@@ -1,0 +1,30 @@
+"""The checker that finds confirms which a hanging disk or a broken link has delayed."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.checkers.delays import delays
+from chaos.history import Event, Fault, MessageId, Outcome, Publish
+
+
+@pytest.mark.parametrize(
+    ("kind", "node", "confirmed_s", "is_delayed"),
+    [
+        ("broken-link", 1, 13.0, False),
+        ("broken-link", 1, 15.0, True),
+        ("broken-link", 2, None, True),
+        ("hanging-disk", 2, 15.0, True),
+        ("hanging-disk", 1, 15.0, False),
+        ("partition", 2, 15.0, False),
+    ],
+)
+def test_a_late_confirm_through_a_healthy_node_is_found(
+    kind: str, node: int, confirmed_s: float | None, is_delayed: bool
+) -> None:
+    message = MessageId("p", 1, 1)
+    events: list[Event] = [Publish(11.0, message, ("q",), node), Fault(10.0, 20.0, kind, (1,))]
+    if confirmed_s is not None:
+        events.append(Outcome(confirmed_s, message, "ok"))
+
+    assert is_delayed == any(delays(events, within_s=3.0))
