@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import platform
 import select
@@ -289,3 +290,31 @@ def test_files_are_for_the_owner_only(disk: RealDisk, tmp_path: Path) -> None:
 
     assert 0o600 == (tmp_path / "data/segments/x").stat().st_mode & 0o777
     assert 0o700 == (tmp_path / "data/segments").stat().st_mode & 0o777
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "failed"])],
+)
+async def test_on_macos_a_sync_empties_the_cache_of_the_drive(
+    error: int, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+
+    def full_sync(fd: int, command: int) -> None:
+        calls.append({51: "full"}[command])
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", full_sync)
+    monkeypatch.setattr(os, "fsync", lambda fd: calls.append("fsync"))
+    syncer = ThreadSyncer()
+    try:
+        await syncer.sync(1000)
+    except OSError:
+        calls.append("failed")
+    finally:
+        syncer.close()
+
+    assert expected == calls

@@ -11,6 +11,8 @@ Two ways, chosen by probing once at start (see docs/decisions/0003-fsync-by-kern
 from __future__ import annotations
 
 import ctypes
+import errno
+import fcntl
 import os
 import platform
 import queue
@@ -308,7 +310,7 @@ class ThreadSyncer:
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
-            job.result = outcome.capture(os.fsync if job.whole else _fdatasync, job.fd)
+            job.result = outcome.capture(_sync, job.fd, whole=job.whole)
             try:
                 job.token.run_sync_soon(job.finish)
             except trio.RunFinishedError:
@@ -343,6 +345,17 @@ def _new_eventfd() -> int:
     return os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
 
 
-def _fdatasync(fd: int) -> None:
-    # macOS has no fdatasync.
-    getattr(os, "fdatasync", os.fsync)(fd)
+def _sync(fd: int, *, whole: bool) -> None:
+    # On macOS, fsync leaves the data in the drive's cache. F_FULLFSYNC empties that cache, so it
+    # also covers what other code has written with a plain fsync before.
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in {errno.ENOTSUP, errno.ENOTTY, errno.EINVAL}:
+                raise
+            os.fsync(fd)  # the best that this file system offers, such as a network share
+    elif whole:
+        os.fsync(fd)
+    else:
+        os.fdatasync(fd)
