@@ -17,9 +17,8 @@ from typing import Final
 from chaos.machine.hosts import CommandFailed, Host, Loopback
 from chaos.members import USER, Members, Node
 from tests.support.nodes import NodeFailed, free_port
+from tests.support.rabbitmq import PORT_MAPPER, PROGRAM
 
-# Debian's wrapper insists on its own user; the program behind it does not.
-PROGRAM: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 KINDS: Final = ("kill", "kill-majority", "outage", "stop", "starve", "restart")
 """The faults that can be done to it."""
 STOP_WITHIN_S: Final = 60.0
@@ -116,8 +115,8 @@ class RabbitCluster(Members):
         # The port mapper made itself a daemon, and refuses to end while it believes that a node
         # lives, which is for a moment after that was killed.
         for _ in range(MAPPER_TRIES):
-            ended = subprocess.run(
-                ["/usr/bin/epmd", "-kill"],
+            ended = subprocess.run(  # noqa: S603 - RabbitMQ's own program
+                [PORT_MAPPER, "-kill"],
                 env={**os.environ, "ERL_EPMD_PORT": str(self._mapper_port)},
                 capture_output=True,
                 check=False,

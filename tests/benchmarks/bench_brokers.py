@@ -8,7 +8,7 @@ with a prefetch.  Producer and consumer are processes of their own that speak AM
 
 starts both brokers, with one node and then with three, and has them take turns at each load.  It
 prints the table, and saves it with its plot in `docs/reference/figures.md`.  To compare with a
-RabbitMQ that isn't Debian's, pass the folder of its `rabbitmq-server`:
+RabbitMQ that isn't Debian's, put it first on the PATH, or pass its folder:
 
     make bench ARGS="--rabbitmq /opt/rabbitmq/sbin"
 

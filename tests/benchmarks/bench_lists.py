@@ -4,7 +4,7 @@
 
 Each broker is one node with so many durable queues, by itself. It prints a table for the figures
 of the documentation: the time until the answer is there, over one kept connection, and the CPU
-time of the broker for it. Without Debian's rabbitmq-server only Leveret is measured.
+time of the broker for it. Without a rabbitmq-server only Leveret is measured.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def main() -> None:
                 rabbit = RabbitMq(Path(folder), management_port=port)
                 rabbit.start()
                 try:
-                    measure("RabbitMQ 3.10", queues, port, rabbit.pid)
+                    measure("RabbitMQ", queues, port, rabbit.pid)
                 finally:
                     rabbit.stop()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -158,7 +157,7 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
     other = rows[0].figures.get(RABBITMQ)
     against = f" against {RABBITMQ} {other.version}" if other and other.version else ""
     about = (
-        f"Measured with `make bench`{against} on {time.strftime('%Y-%m-%d')}, on an {machine} with "
+        f"Measured with `make bench`{against}, on an {machine} with "
         f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. Each "
         f"load ran for {seconds:g} s on each broker, first on Leveret and then on RabbitMQ.\n"
         "There was one producer, and one consumer with a prefetch of 200. Unless the column "
