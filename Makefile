@@ -22,7 +22,7 @@ NEWER := 3.12 3.13 3.14
 # What newer Pythons leave out: real processes, foreign clients, minutes of simulation.
 NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
 	tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
-	$(patsubst %,tests/test_%.py,deploying docs layout package site typing) \
+	$(patsubst %,tests/test_%.py,deploying docs layout package typing) \
 	$(patsubst %,tests/client/test_%.py,against_brokers blocking docstrings failover tls)
 # What touches every package that the product uses, in a minute: for other versions of these.
 QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/transport \
@@ -47,7 +47,7 @@ unit: $(VENV)/.installed ## in two minutes: lints, and the quick tests of every 
 
 test: $(VENV)/.installed ## everything: check, all tests, some with old dependencies and newer Pythons
 	@$(BIN)/python .ci/stages.py --background simulated \
-		check packages clusters quick-oldest client-oldest $(NEWER:%=unit-%)
+		check site packages clusters quick-oldest client-oldest $(NEWER:%=unit-%)
 
 check: lint ## what needs no broker: format, lints, types, import rules, layout
 	$(BIN)/mypy --strict cluster nodes chaos
@@ -91,6 +91,10 @@ docs: $(VENV)/.installed $(NODE:%=%/node_modules/.installed) ## write the refere
 	$(BIN)/python -m tests.support.take_pictures
 	$(BIN)/python -m tests.support.record_demo
 	$(BIN)/python -m pytest tests/test_docs.py tests/conformance/test_examples.py
+
+site: .venv-site/.installed ## build the manual as a searchable site, and check its links
+	.venv-site/bin/python .ci/build_site.py
+	@echo "To read it, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 release: $(VENV)/.installed ## build the package, and try it on a clean Debian, as root
 	.ci/release
@@ -140,6 +144,13 @@ $(VENV)/.proton: | $(VENV)/.installed
 $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.py \
 		$(wildcard nodes/leveret/*/*.c)
 	@.ci/prepare $(VENV)
+
+# In an environment of its own, which needs neither Leveret nor the packages of the tests.
+.venv-site/.installed: .ci/requirements-site.txt
+	@echo "Installing the site generator into $(@D)"
+	python3 -m venv $(@D)
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	touch $@
 
 # Without node their tests are skipped and say so, therefore this never fails.
 %/node_modules/.installed: %/package-lock.json .ci/prepare-node

@@ -26,6 +26,7 @@ from leveret.amqp.definitions import REPLY_CODES
 from leveret.cli.config import reference_page
 from leveret.cli.main import cli
 from leveret.node.configuration.sources import load_config
+from leveret.tasks.settings import SETTINGS
 from tests.support import draw_architecture, nodes, write_reference
 
 ROOT = Path(__file__).parents[1]
@@ -206,6 +207,13 @@ def test_the_picture_of_the_architecture_shows_the_import_rules() -> None:
     picture = draw_architecture.PICTURE.read_text(encoding="utf-8")
 
     assert draw_architecture.draw() == picture, "run: make docs"
+
+
+def test_the_settings_of_tasks_are_listed_with_their_defaults() -> None:
+    text = (ROOT / "docs/reference/task-settings.md").read_text(encoding="utf-8")
+    listed = dict(re.findall(r"^\| `(\w+)` \| `(.+?)` \|", text, re.MULTILINE))
+
+    assert {name: repr(one.default) for name, one in SETTINGS.items() if one.is_used} == listed
 
 
 def test_the_reply_codes_are_those_of_the_protocol() -> None:

@@ -49,7 +49,7 @@ class Retry:
     attempts: handlings in all, 1 for no retry. delay_s: before the second one; each further delay
     is `factor` times as long, up to `delay_max_s`. jitter: the part of a delay that is drawn.
 
-    Example:
+    Examples:
         >>> retry = Retry(attempts=5, delay_s=1, factor=3, delay_max_s=5, jitter=0)
         >>> [retry.delay(failures, Random(1)) for failures in (1, 2, 3)]
         [1.0, 3.0, 5.0]

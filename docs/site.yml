@@ -1,0 +1,38 @@
+# Zensical's settings for `make site`. Paths are relative to build/, and .ci/build_site.py adds the menu.
+site_name: Leveret
+docs_dir: pages
+site_dir: site
+theme:
+  font: false # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.footer, navigation.top, search.highlight, toc.follow]
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate }
+validation:
+  invalid_links: true
+  invalid_link_anchors: true
+markdown_extensions:
+  - tables
+  - sane_lists
+  - toc: { permalink: true }
+  - pymdownx.highlight
+  - pymdownx.superfences
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../cluster, ../nodes]
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            merge_init_into_class: true
+            line_length: 80
+            docstring_section_style: list
+            separate_signature: true
+            show_signature_annotations: true
+            signature_crossrefs: true
+            show_bases: false
+            show_source: false
+            show_root_heading: true
+            docstring_options: { warnings: false }
