@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import time
 from contextlib import suppress
@@ -12,6 +11,7 @@ from typing import Protocol
 
 from tests.support import nodes
 from tests.support.nodes import LeveretProcess, NodeFailed, answers_amqp, free_port
+from tests.support.rabbitmq import PORT_MAPPER, PROGRAM
 
 RABBITMQ_START_WITHIN_S = 180.0
 
@@ -68,7 +68,7 @@ class Nodes:
 
 
 class RabbitMq:
-    """Debian's RabbitMQ in a folder of its own, with an Erlang node name of its own."""
+    """RabbitMQ in a folder of its own, with an Erlang node name of its own."""
 
     kind = "rabbitmq"
 
@@ -125,12 +125,9 @@ class RabbitMq:
             "RABBITMQ_CONF_ENV_FILE": str(folder / "none"),
             "ERL_EPMD_PORT": str(self._mapper_port),
         }
-        # Debian's wrapper insists on its own user; the program behind it does not.
-        program = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-        command = str(program) if program.exists() else shutil.which("rabbitmq-server") or ""
         with (folder / "output").open("wb") as output:
             self._process = subprocess.Popen(
-                [command],
+                [PROGRAM],
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -171,7 +168,7 @@ class RabbitMq:
             self._process.wait()
             self._process = None
             # The port mapper made itself a daemon.
-            kill = ["/usr/bin/epmd", "-kill"]
+            kill = [PORT_MAPPER, "-kill"]
             environment = {**os.environ, "ERL_EPMD_PORT": str(self._mapper_port)}
             deadline = time.monotonic() + 10
             while subprocess.run(
@@ -185,8 +182,7 @@ class RabbitMq:
 
 def is_rabbitmq_installed() -> bool:
     """Whether there is a RabbitMQ to start."""
-    path = f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/lib/rabbitmq/bin"
-    return shutil.which("rabbitmq-server", path=path) is not None
+    return PROGRAM.exists()
 
 
 def node_target(folder: Path) -> Target:
