@@ -115,7 +115,9 @@ def plan(seed: int, *, kinds: tuple[str, ...] = KINDS, nodes: int | None = None)
     if steps := planned_work.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
         return replace(plan(seed, kinds=(), nodes=nodes), planned=steps, installs=())
     if kind := gray_failures.draw(seed, kinds, is_default=kinds == KINDS and nodes is None):
-        return replace(plan(seed, kinds=(), nodes=nodes), gray_failure=kind, installs=())
+        calm = plan(seed, kinds=(), nodes=nodes)
+        weather = replace(calm.weather, late=0.0)  # lost packets would be a second failure
+        return replace(calm, gray_failure=kind, installs=(), weather=weather)
     rng = Random(f"plan/{seed}")
     count = rng.choice((3,) * 15 + (5,))
     horizon_s = rng.uniform(3.0, 6.0)
