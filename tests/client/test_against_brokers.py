@@ -191,6 +191,18 @@ async def test_exchanges_route_to_what_is_bound(channel: Channel, queue: str, na
     await channel.delete_exchange(f"{name}-2")
 
 
+async def test_a_confirmed_ack_mixes_with_ordinary_ones(channel: Channel, name: str) -> None:
+    await channel.declare_queue(name)
+    for number in range(3):
+        await channel.publish(b"%d" % number, name)
+    first, second, third = [await channel.get(name) for _ in range(3)]
+
+    assert await channel.ack_confirmed([second]) == [True]
+    await first.ack()
+    assert await channel.ack_confirmed([first, third]) == [False, True]
+    assert (await channel.declare_queue(name, passive=True)).message_count == 0
+
+
 async def test_get_purge_and_delete_tell_what_there_was(channel: Channel, name: str) -> None:
     await channel.declare_queue(name)
     assert await channel.get(name) is None
