@@ -64,6 +64,7 @@ class ClientPorts:
         """
         config = self._config = ground.config
         self._ground = ground
+        self._counters = services.counters
         # Every node needs it, because it may lead streams whose clients use other nodes.
         self._streams = Hub(services.directory, ground.peers)
         nursery.start_soon(self._streams.run)
@@ -147,6 +148,8 @@ class ClientPorts:
 
     async def serve(self, nursery: trio.Nursery) -> None:
         """Let clients in, from now on."""
+        if (watch_stalls := self._ground.outside.watch_stalls) is not None:
+            nursery.start_soon(watch_stalls, self._counters.count_stall)
         wanted, endpoints = self._config.stream, self.endpoints
         self._streams.advertise(
             plain=self._advertised(wanted.advertise or endpoints.stream),

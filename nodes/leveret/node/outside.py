@@ -22,9 +22,10 @@ from leveret.transport import TransportConfig
 
 from .machine.descriptor_limit import make_room
 from .machine.memory import Memory, UnknownMemory, real_memory
+from .machine.stalls import watch_stalls
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from leveret.broker.access import InThread
     from leveret.catalog.model import PasswordHash
@@ -80,6 +81,7 @@ class Outside:
     has_control_socket: whether an operator can reach the node through its data folder.
     management: serves browsers and tools by HTTP; None: nobody does.
     keeps_guest: a new cluster has `guest` even if its definitions have users.
+    watch_stalls: reports steps that hold up the loop, until cancelled; None: nobody does.
     newest_format: what the node's program knows; a simulation has nodes of older programs too.
     """
 
@@ -97,6 +99,7 @@ class Outside:
     has_control_socket: bool = False
     keeps_guest: bool = False
     management: Management | None = None
+    watch_stalls: Callable[[Callable[[], None]], Awaitable[None]] | None = None
     newest_format: int = NEWEST_FORMAT
 
 
@@ -137,5 +140,6 @@ REAL: Final = Outside(
     make_room=make_room,
     memory=real_memory(),
     has_control_socket=True,
+    watch_stalls=watch_stalls,
 )
 """The machine itself."""

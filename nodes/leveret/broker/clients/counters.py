@@ -77,6 +77,7 @@ class Counters(Deliveries):
         "queues_declared",
         "returned",
         "settled",
+        "stalls",
     )
 
     def __init__(self) -> None:
@@ -108,6 +109,12 @@ class Counters(Deliveries):
         """Of all messages published."""
         self.queues_declared = 0
         """How often queue.declare was asked for."""
+        self.stalls = 0
+        """Steps for which all clients had to wait over 100 ms."""
+
+    def count_stall(self) -> None:
+        """Count a step that held up the event loop."""
+        self.stalls += 1
 
     def take(self, size_bytes: int, count: int = 1) -> None:
         """Count the bodies of messages of one size that a client published."""

@@ -1,0 +1,36 @@
+"""A step that holds up the loop is logged with its place, and counted."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+import trio
+
+from leveret.node.machine import stalls
+
+
+async def test_a_long_step_is_reported_with_its_place(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    places: list[str] = []
+    counted: list[None] = []
+    place_of = stalls._place
+
+    def hold_up_the_loop() -> None:
+        time.sleep(stalls.STALL_S)
+        while sum("hold_up_the_loop" in one for one in places) < 2:
+            time.sleep(0.01)
+
+    monkeypatch.setattr(
+        stalls, "_place", lambda frame: places.append(place_of(frame)) or places[-1]
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stalls.watch_stalls, lambda: counted.append(None))
+        await trio.sleep(4 * stalls.POLL_INTERVAL_S)  # the thread has gone to sleep
+        hold_up_the_loop()
+        await trio.lowlevel.checkpoint()
+        nursery.cancel_scope.cancel()
+
+    assert len(counted) == len(caplog.records)
+    assert any("hold_up_the_loop:" in vars(one)["place"] for one in caplog.records)
