@@ -58,6 +58,9 @@ SHAPES: Final[dict[str, Shape]] = {
     "full-disk": Shape("one", stalls=True, hold_s=(3.0, 6.0), has_company=False, weight=2),
     "descriptors": Shape("one", is_down=False),
     "storm": Shape("one", is_down=False),
+    # Damage to what was stored.
+    "flipped-bits": Shape("any", hold_s=(0.1, 2.0), has_company=False),
+    "truncated": Shape("one", hold_s=(0.1, 2.0), has_company=False),
     # Disks that forget what was not synced.
     "power": Shape(hold_s=(0.1, 2.0), weight=6),
     "blackout": Shape("all", hold_s=(0.1, 2.0), has_company=False),

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
-from chaos.nemesis import disks, membership, network, planned_work, processes, resources, sequences
+from chaos.nemesis import (
+    damage,
+    disks,
+    membership,
+    network,
+    planned_work,
+    processes,
+    resources,
+    sequences,
+)
 from chaos.nemesis.fault import Fault
 
 Need = Literal["hosts", "iptables", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
@@ -42,6 +51,8 @@ KINDS: Final[dict[str, Kind]] = {
     "full-disk": Kind(resources.fill_disk, ("tmpfs",)),
     "descriptors": Kind(resources.take_descriptors),
     "storm": Kind(resources.storm),
+    "flipped-bits": Kind(damage.flip_bits),
+    "truncated": Kind(damage.truncate_files),
     "power": Kind(disks.cut_power, ("fuse",)),
     "blackout": Kind(disks.cut_power, ("fuse",)),
     "sync-fails": Kind(disks.fail_syncs, ("fuse",)),

@@ -331,6 +331,32 @@ class SimulatedDisk:
                 image[offset] ^= bit
         return name, offset
 
+    def content(self, name: str) -> bytes:
+        """Return a whole file, for whoever looks from outside."""
+        return bytes(self._folder.files[name].now)
+
+    def overwrite(self, name: str, offset: int, data: bytes) -> None:
+        """Damage a part of a file on the platter."""
+        file = self._folder.files[name]
+        for image in (file.now, file.durable):
+            size = max(0, min(len(data), len(image) - offset))
+            image[offset : offset + size] = data[:size]
+
+    def cut(self, name: str, size: int) -> None:
+        """Lose the end of a file, as a damaged file system does."""
+        self.settle(name)
+        file = self._folder.files[name]
+        del file.now[size:], file.durable[size:]
+
+    def lose(self, name: str) -> None:
+        """Lose a whole file."""
+        self._folder.change({name: None})
+
+    def settle(self, name: str) -> None:
+        """Take a file to the platter, as the system does by itself in time."""
+        file = self._folder.files[name]
+        file.settle(file.changed)
+
     def holds(self, name: str) -> bool:
         """Whether there is such a file, for whoever looks from outside."""
         return name in self._folder.files
@@ -408,7 +434,7 @@ class _SimulatedAppendFile:
 
     def write_again(self, offset: int, data: bytes) -> None:
         self._life.check()
-        assert self._file.now[offset : offset + len(data)] == data
+        self._folder.reserve(max(0, offset + len(data) - len(self._file.now)))
         self._file.change(_Write(offset, data))
 
     def write_zeros(self, size: int) -> None:
@@ -431,6 +457,9 @@ class _SimulatedReadFile:
     def read(self, offset: int, size: int) -> bytes:
         self._life.check()
         return bytes(self._file.now[offset : offset + size])
+
+    def evict(self, offset: int, size: int) -> None:
+        """Damage shows at once here."""
 
     def close(self) -> None:
         """Nothing to give back."""

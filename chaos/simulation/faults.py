@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -11,6 +10,7 @@ from typing import Final
 import trio
 
 from chaos.history import Fault, History
+from chaos.simulation import damage
 from chaos.simulation.network import Weather
 from chaos.simulation.removals import remove_node
 from chaos.simulation.world import CALM_SYNC_S, World, until
@@ -19,7 +19,8 @@ from leveret.transport import NodeId
 SLOW_SYNC_S: Final = (0.05, 0.6)
 HANGS_FROM_S: Final = 1.5
 """A disk that is slow for longer than this hangs."""
-ROTTING: Final = ("segments/", "snapshots/")
+OF_ALL_DISKS: Final = frozenset({"garble", "ruin"})
+"""Each leaves just one whole copy of some data, so no other disk may be lost in the same run."""
 DISK_LOSSES: Final = frozenset({"wipe", "rot", "replace"})
 COPIES: Final = 3
 """Of a group, as the nodes are configured."""
@@ -61,7 +62,11 @@ def _with_a_majority_of_disks(faults: list[Planned], *, nodes: int) -> list[Plan
     kept: list[Planned] = []
     lost: set[int] = set()
     for fault in faults:
-        if fault.kind in DISK_LOSSES:
+        if fault.kind in OF_ALL_DISKS:
+            if lost:
+                continue
+            lost.update(range(1, nodes + 1))
+        elif fault.kind in DISK_LOSSES:
             if len(lost | {fault.node}) * 2 >= nodes:
                 continue
             lost.add(fault.node)
@@ -287,16 +292,34 @@ class Nemesis:
         return True
 
     async def rot(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
-        host = self._world.hosts[node]
-        host.has_bad_disk = True
-        for folder in ROTTING:
-            with suppress(IndexError):  # there is nothing in it yet
-                where = host.disk.rot(name=folder)
-                self._world.trace(f"{host.name} rots at {where}")
+        """Damage a node's files while it runs; then it may crash."""
+        damage.harm_files(self._world, node, self._world.rng(f"rot {node} {long_s}"))
         if long_s > 1:
             return await self.kill(node, long_s)
         await trio.lowlevel.checkpoint()
         return (node,)
+
+    async def garble(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+        """Damage some entries on every node; then all of them may crash."""
+        world = self._world
+        for one in world.nodes:
+            damage.garble_entries(world, one, world.rng(f"garble {one} {long_s}"))
+        if long_s > 0.7:
+            return await self._down(world.nodes, 0.1, world.kill)
+        await trio.lowlevel.checkpoint()
+        return (node,)
+
+    async def ruin(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
+        """Kill all other nodes and damage their files, at a moment when `node` has everything."""
+        world, others = self._world, self._others(node)
+        if not await until(lambda: damage.has_everything(world, node), within_s=2.0):
+            return ()
+
+        def end(other: NodeId) -> None:
+            world.kill(other)
+            damage.harm_files(world, other, world.rng(f"ruin {other} {long_s}"))
+
+        return await self._down(others, min(long_s, 0.5), end)
 
     async def clock(self, node: NodeId, long_s: float) -> tuple[NodeId, ...]:
         self._world.shift_clock(node, int((long_s - 1.0) * 100_000))
@@ -326,6 +349,8 @@ _FAULTS: Final[dict[str, Callable[[Nemesis, NodeId, float], Awaitable[tuple[Node
     "clock": Nemesis.clock,
     "wipe": Nemesis.wipe,
     "rot": Nemesis.rot,
+    "garble": Nemesis.garble,
+    "ruin": Nemesis.ruin,
     "replace": Nemesis.replace,
     "remove": Nemesis.remove,
     "join": Nemesis.join,

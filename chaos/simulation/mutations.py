@@ -75,6 +75,7 @@ _INTAKE: Final = "leveret.broker.queues.intake:Intake."
 _STREAM: Final = "leveret.broker.queues.leader.stream_lead:StreamLead."
 _REPLICATED: Final = "leveret.broker.queues.replicated."
 _STORAGE: Final = "leveret.storage."
+_REPAIR: Final = "leveret.consensus.repair."
 _LEADERS: Final = ("kill-leader", "pause-leader", "stop", "isolate", "reset")
 """Faults after which another node leads."""
 
@@ -160,17 +161,53 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "torn-flush-accepted": Mutation(
         "recovery takes the whole part of a torn flush",
         Edit(
-            _STORAGE + "segments:SegmentReader.flushes",
+            _STORAGE + "reader:SegmentReader._whole_flushes",
             "if offset != end:",
             "if not records and offset != end:",
         ),
         simulator="scene",
     ),
+    "damage-taken-for-torn": Mutation(
+        "a damaged last flush is cut off like a torn one",
+        Edit(
+            _STORAGE + "reader:SegmentReader._end_of_complete_flush",
+            "None if self._lacks_sector(start, stop) else stop",
+            "None",
+        ),
+        simulator="scene",
+    ),
+    "incomplete-journal-votes": Mutation(
+        "a node whose journal has lost its end takes part without asking all other voters",
+        Edit(
+            _REPAIR + "recovery:GroupRecovery._catch_up",
+            "if not voters or not voters <= answers.keys():",
+            "if not answers:",
+        ),
+        simulator="scene",
+    ),
+    "repaired-with-any-entry": Mutation(
+        "a repair takes the entry before the damaged one",
+        Edit(_REPAIR + "protocol:respond", "command_at(index,", "command_at(max(index - 1, 1),"),
+        kinds=("garble",),
+        seeds=(0,),
+    ),
+    "repair-not-stored": Mutation(
+        "a repaired entry isn't written to the journal",
+        Edit(_STORAGE + "log:GroupLog.repair", "self._buffer(record)", "pass"),
+        kinds=("garble", "ruin"),
+        seeds=(0,),
+    ),
+    "lost-end-not-copied": Mutation(
+        "a node whose journal has lost its end doesn't copy the most up-to-date log",
+        Edit(_REPAIR + "recovery:GroupRecovery._catch_up", "and source != self._node", "and False"),
+        kinds=("ruin",),
+        seeds=(0,),
+    ),
     "failed-sync-trusted": Mutation(
         "what a failed sync lost is taken for durable after a restart",
         Edit(
             _STORAGE + "recovery:_cut_tail",
-            "file.write_again(reader.durable, reader.data[reader.durable : reader.end])",
+            "file.write_again(reader.durable, bytes(reader.data[reader.durable : reader.end]))",
             "pass",
         ),
         kinds=("disk-error", "outage", "power"),

@@ -19,6 +19,7 @@ from leveret.consensus.membership import Members
 from leveret.node import boot, ground
 from leveret.node.operations.admin import Admin
 from leveret.node.operations.controls import Controls
+from leveret.storage import Journal
 from leveret.transport import NodeId, Peers
 
 
@@ -91,6 +92,7 @@ class WatchedReplicas(Replicas):
         for machine in machines:
             _count_installs(machine, process.ledger)
         self.machines = tuple(machines)
+        self.journal: Journal = arguments["journal"]
         self.desired: Callable[[], Members] = arguments["desired"]
         process.replicas = self
 

@@ -42,7 +42,7 @@ EQUAL_S: Final = 10.0
 OBJECTS: Final = ("m0", "m1")
 WRITTEN: Final = "q1"
 """The queue that has `x-durability: written` in some seeds."""
-OF_A_MAJORITY: Final = ("kill-two", "outage")
+OF_A_MAJORITY: Final = ("kill-two", "outage", "garble", "ruin")
 
 
 @dataclass(frozen=True)

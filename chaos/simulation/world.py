@@ -46,6 +46,7 @@ from leveret.node.configuration.units import Member
 from leveret.node.endpoints import Endpoints
 from leveret.node.members.membership import MEMBER_FILE
 from leveret.node.outside import Outside
+from leveret.node.repair.folder import DataLost
 from leveret.storage import CorruptJournal, CorruptSnapshot, SyncFailed
 from leveret.transport import Address, NodeId, TransportConfig
 
@@ -65,7 +66,7 @@ LINKS = TransportConfig(whole_bytes_max=600, part_bytes=200, queue_congested_byt
 """Links as with messages of megabytes: much goes in parts, and now and then one is congested."""
 CALM_SYNC_S = (0.0005, 0.004)
 
-DISK_FAILED = (OSError, SyncFailed, CorruptJournal, CorruptSnapshot)
+DISK_FAILED = (OSError, SyncFailed, CorruptJournal, CorruptSnapshot, DataLost)
 """What a node may end with when its disk fails."""
 
 

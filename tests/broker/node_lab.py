@@ -274,13 +274,12 @@ class Spawner:
         *,
         limit: int,
         heir: Callable[[Exception], Actor[M]],
-        escalates: Callable[[Exception], bool],
     ) -> Ref[M]:
         def watched() -> Actor[M]:
             actor = self.actors[name] = make()
             return actor
 
-        return self._supervisor.spawn(watched, name, limit=limit, heir=heir, escalates=escalates)
+        return self._supervisor.spawn(watched, name, limit=limit, heir=heir)
 
 
 class Lab:

@@ -137,11 +137,10 @@ async def last_entry_after_a_torn_flush() -> int:
         log.append(command(1), 1, 1)
         await settle(journal)
         log.append(command(2), 2, 1)
-        log.append(command(3), 3, 1)
+        log.append(command(3, size=2000), 3, 1)
         await settle(journal)
     disk = disk.crash()
-    name = segment_name(1)
-    disk.rot(name=name, offset=disk.read_file(name).read(0, 1 << 20).index(b"3/1;"))
+    disk.overwrite(segment_name(1), 1024, bytes(512))
     return (await Journal.open(disk, SMALL)).log(1).last_index
 
 

@@ -112,8 +112,8 @@ def test_each_disk_may_be_lost_in_turn(
     assert kept == drain(fragile, 1, "kept", 50)
     if harm is rot:
         for member in fragile.members:
-            assert "damaged" in member.log_text()
-            assert any((folder_of(member) / "damaged").iterdir())
+            assert "a journal file is damaged" in member.log_text()
+            assert not (folder_of(member) / "damaged").exists()
 
 
 def test_a_lost_disk_and_a_member_that_lags_make_no_majority(fragile: Cluster) -> None:

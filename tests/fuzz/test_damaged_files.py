@@ -1,7 +1,7 @@
 """Whatever happens to a node's files: it finds what was written, or refuses them in words.
 
-An entry that is read is the one that was written; what is gone is the end of the log, as after a
-write that was torn, or the node does not start.
+An entry that is read is the one that was written; all others are marked as damaged, or are
+gone from the end of the log.
 """
 
 from __future__ import annotations
@@ -155,7 +155,12 @@ def test_a_damaged_journal_has_what_was_written_or_is_refused(damages: list[Dama
             assert log.number in GROUPS
             assert log.first_index == 1
             assert log.last_index <= ENTRIES
+            if log.last_index == ENTRIES:
+                terms = (log.known_term(index) for index in range(CUT_AT, ENTRIES + 1))
+                assert 1 not in terms, "an entry that was replaced is back"
             for index in range(1, log.last_index + 1):
+                if index in log.damaged:
+                    continue
                 term = log.term_at(index)
                 assert term in ((1,) if index < CUT_AT else (1, 2))
                 assert command(index, term) == log.command_at(index)

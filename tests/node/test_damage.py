@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.node.machine.damage import put_aside
+from leveret.node.repair.folder import put_aside
 from leveret.storage import Journal, JournalConfig, Snapshots
 from leveret.testing.disk import MemoryDisk
 

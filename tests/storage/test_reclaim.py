@@ -8,6 +8,7 @@ from trio.testing import MockClock
 
 from chaos.simulation.disk import SimulatedDisk
 from leveret.storage import Journal, NoSuchEntry, reclaim
+from leveret.storage.segments import list_segments
 from tests.storage.support import command, new_disk, running, settle
 
 
@@ -35,7 +36,7 @@ async def test_a_segment_goes_when_nothing_in_it_is_live_or_untrimmed(
         done = await reclaim(journal)
 
         assert tuple(before) == done.dropped
-        assert len(disk.list("segments")) == 1
+        assert len(list_segments(disk)) == 1
         with pytest.raises(NoSuchEntry):
             log.command_at(5)
         assert command(300) == log.command_at(300)
@@ -201,7 +202,7 @@ async def test_a_removed_file_that_comes_back_is_removed_again(autojump_clock: M
         came_back = len(disk.list("segments"))
         async with running(disk) as journal:
             assert (300, 300) == (journal.log(1).first_index, journal.log(1).last_index)
-            assert len(disk.list("segments")) == 1
+            assert len(list_segments(disk)) == 1
         if came_back > 1:
             return
     pytest.fail("no removed file ever came back: the test proves nothing")

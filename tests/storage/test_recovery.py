@@ -1,6 +1,11 @@
-"""A torn tail is cut off, everything else that is damaged keeps the node from starting."""
+"""A torn tail is cut off; other damage costs only the records that it hits."""
 
 from __future__ import annotations
+
+import errno
+import os
+from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 import trio
@@ -8,7 +13,18 @@ import trio.testing
 from trio.testing import MockClock
 
 from chaos.simulation.disk import SimulatedDisk
-from leveret.storage import CorruptJournal, Journal, SyncFailed
+from leveret.consensus.repair.repairer import correct
+from leveret.storage import (
+    DamagedEntry,
+    Journal,
+    RealDisk,
+    Scrubber,
+    Snapshots,
+    SyncFailed,
+    reclaim,
+)
+from leveret.storage.end_marker import NAME as END_FILE
+from leveret.storage.end_marker import End
 from leveret.storage.segments import segment_name
 from tests.storage.support import SMALL, command, new_disk, running, settle
 
@@ -16,6 +32,7 @@ from tests.storage.support import SMALL, command, new_disk, running, settle
 async def written(disk: SimulatedDisk, count: int, *, idle_s: float = 0) -> int:
     """Write entries 1 to `count` in a flush each; return the number of the last segment."""
     async with running(disk) as journal:
+        journal.log(1).save_vote(1, 1)
         for index in range(1, count + 1):
             journal.log(1).append(command(index), index, 1)
             await settle(journal)
@@ -33,80 +50,168 @@ async def test_an_empty_disk_is_an_empty_journal(autojump_clock: MockClock) -> N
     assert [] == journal.logs
 
 
-async def test_damage_in_the_last_flush_is_a_torn_write_and_cut(autojump_clock: MockClock) -> None:
+def readable(journal: Journal) -> list[int]:
+    """Return the entries that can be read, having checked that they are what was written."""
+    log, found = journal.log(1), []
+    for index in range(1, log.last_index + 1):
+        with suppress(DamagedEntry):
+            assert command(index) == log.command_at(index)
+            found.append(index)
+    return found
+
+
+async def test_a_last_flush_that_lacks_a_sector_is_a_torn_write_and_cut(
+    autojump_clock: MockClock,
+) -> None:
     disk = new_disk()
-    await written(disk, 5)
+    async with running(disk) as journal:
+        journal.log(1).append(command(1), 1, 1)
+        await settle(journal)
+        journal.log(1).append(command(2, size=2000), 2, 1)
+        await settle(journal)
     disk = disk.crash()
-    disk.rot(name=segment_name(1), offset=find(disk, 1, b"5/1;"))
+    disk.overwrite(segment_name(1), 1024, bytes(512))
 
     journal = await Journal.open(disk, SMALL)
 
-    assert 4 == journal.log(1).last_index
+    assert (1, set(), False) == (
+        journal.log(1).last_index,
+        journal.condemned,
+        journal.is_incomplete,
+    )
 
 
-async def test_damage_in_the_last_flush_is_corruption_once_it_was_vouched_for(
-    autojump_clock: MockClock,
+@pytest.mark.parametrize("index", [3, 5])
+@pytest.mark.parametrize("idle_s", [0, 2])
+async def test_a_flipped_bit_costs_its_entry_only_even_in_the_last_flush(
+    index: int, idle_s: float, autojump_clock: MockClock
 ) -> None:
     disk = new_disk()
-    await written(disk, 5, idle_s=2)
+    await written(disk, 5, idle_s=idle_s)
     disk = disk.crash()
-    disk.rot(name=segment_name(1), offset=find(disk, 1, b"5/1;"))
+    disk.rot(name=segment_name(1), offset=find(disk, 1, b"%d/1;" % index))
 
-    with pytest.raises(CorruptJournal, match=r"is damaged somewhere in its first"):
-        await Journal.open(disk, SMALL)
+    journal = await Journal.open(disk, SMALL)
 
-
-async def test_damage_before_a_later_flush_is_corruption_and_named(
-    autojump_clock: MockClock,
-) -> None:
-    disk = new_disk()
-    await written(disk, 5)
-    disk = disk.crash()
-    disk.rot(name=segment_name(1), offset=find(disk, 1, b"3/1;"))
-
-    with pytest.raises(CorruptJournal, match=segment_name(1)) as caught:
-        await Journal.open(disk, SMALL)
-
-    assert find(disk, 1, b"2/1;") < caught.value.offset < find(disk, 1, b"4/1;")
+    assert (5, {index: 1}) == (journal.log(1).last_index, journal.log(1).damaged)
+    assert [at for at in range(1, 6) if at != index] == readable(journal)
+    assert ({1}, False) == (journal.condemned, journal.is_incomplete)
 
 
-async def test_every_flipped_bit_of_a_sealed_segment_is_found(autojump_clock: MockClock) -> None:
-    for seed in range(40):
-        disk = new_disk(seed)
-        await written(disk, 70)
+async def test_every_flipped_bit_is_found_and_can_be_corrected(autojump_clock: MockClock) -> None:
+    for offset in range(0, 900, 3):
+        disk = new_disk(offset)
+        await written(disk, 5)
         disk = disk.crash()
-        name = segment_name(1)
-        size = len(disk.read_file(name).read(0, 1 << 20))
-        disk.rot(name=name, offset=seed * size // 40)
+        disk.rot(name=segment_name(1), offset=offset)
 
-        with pytest.raises(CorruptJournal):
-            await Journal.open(disk, SMALL)
+        async with running(disk) as journal:
+            log = journal.log(1)
+            assert ({1}, False, 5) == (journal.condemned, journal.is_incomplete, log.last_index), (
+                offset
+            )
+            assert len(log.damaged) <= 1
+            for index in list(log.damaged):
+                assert await correct(journal, log, index)
+            log.save_commit(5)
+            await journal.mark_complete()
+            await reclaim(journal)
+            await reclaim(journal)
 
-
-async def test_a_missing_segment_is_found(autojump_clock: MockClock) -> None:
-    disk = new_disk()
-    last = await written(disk, 200)
-    for number in range(1, last):
-        lost = disk.crash()
-        kept = lost.read_file(segment_name(number))
-        data = kept.read(0, 1 << 20)
-        lost.remove(segment_name(number))
-
-        with pytest.raises(CorruptJournal, match="missing"):
-            await Journal.open(lost, SMALL)
-
-        disk = lost
-        disk.append_file(segment_name(number)).write([data])
+        journal = await Journal.open(disk.power_loss(), SMALL)
+        assert (set(), [1, 2, 3, 4, 5]) == (journal.condemned, readable(journal)), offset
 
 
-async def test_a_sealed_segment_that_became_shorter_is_found(autojump_clock: MockClock) -> None:
+@pytest.mark.parametrize("harm", ["missing", "empty", "half", "hole"])
+async def test_entries_that_a_sealed_segment_has_lost_keep_their_places(
+    harm: str, autojump_clock: MockClock
+) -> None:
     disk = new_disk()
     await written(disk, 200)
-    disk = disk.crash()
-    disk.append_file(segment_name(2)).truncate(0)
+    disk, name = disk.crash(), segment_name(2)
+    if harm == "missing":
+        disk.remove(name)
+    elif harm == "hole":
+        disk.overwrite(name, 1024, bytes(1024))
+    else:
+        disk.cut(name, 0 if harm == "empty" else 4000)
 
-    with pytest.raises(CorruptJournal, match=segment_name(2)):
-        await Journal.open(disk, SMALL)
+    journal = await Journal.open(disk, SMALL)
+
+    log = journal.log(1)
+    assert (200, {2}, False) == (log.last_index, journal.condemned, journal.is_incomplete)
+    assert {1} == set(log.damaged.values()), "their neighbours show the term"
+    assert set(range(1, 201)) - log.damaged.keys() == set(readable(journal))
+    assert 0 < len(log.damaged) <= (7 if harm == "hole" else 45)
+
+
+@pytest.mark.parametrize("harm", ["missing", "empty", "between flushes", "in a flush"])
+async def test_a_newest_segment_that_lost_its_end_makes_the_journal_incomplete(
+    harm: str, autojump_clock: MockClock
+) -> None:
+    disk = new_disk()
+    last = await written(disk, 60, idle_s=0 if harm == "in a flush" else 2)
+    disk, name = disk.crash(), segment_name(last)
+    at = find(disk, last, b"58/1;")
+    if harm == "missing":
+        disk.remove(name)
+    elif harm == "in a flush":
+        disk.overwrite(END_FILE, 0, End(last, 1, SMALL.segment_bytes).encode())
+        disk.cut(name, at + 10)
+    else:
+        disk.cut(name, 0 if harm == "empty" else at + 100)
+
+    for _ in range(2):  # also after the next segment has begun
+        async with running(disk) as journal:
+            assert journal.is_incomplete
+            journal.probe()
+            await settle(journal)
+        disk = disk.crash()
+    async with running(disk) as journal:
+        await journal.mark_complete()
+
+    assert not (await Journal.open(disk.crash(), SMALL)).is_incomplete
+
+
+async def test_a_gap_before_a_checkpoint_leaves_the_journal_complete(
+    autojump_clock: MockClock,
+) -> None:
+    disk = new_disk()
+    await written(disk, 30, idle_s=2)
+    disk = disk.crash()
+    disk.overwrite(segment_name(1), 1024, bytes(512))
+
+    journal = await Journal.open(disk, SMALL)
+
+    assert (30, False) == (journal.log(1).last_index, journal.is_incomplete)
+
+
+async def test_an_entry_that_may_have_been_replaced_within_a_gap_is_not_trusted(
+    autojump_clock: MockClock,
+) -> None:
+    disk = new_disk()
+    async with running(disk) as journal:
+        log = journal.log(1)
+        log.save_vote(1, 1)
+        log.append(command(1), 1, 1)
+        log.save_commit(1)
+        await settle(journal)
+        log.append(command(2), 2, 1)
+        await settle(journal)
+        log.save_vote(2, 2)
+        log.truncate_from(2)
+        log.append(command(2, 2), 2, 2)
+        await settle(journal)
+        log.append(command(3, 2), 3, 2)
+        await settle(journal)
+        await trio.sleep(2)
+    disk = disk.crash()
+    start, stop = find(disk, 1, b"2/1;") + 100, find(disk, 1, b"2/2;") + 100
+    disk.overwrite(segment_name(1), start, bytes(stop - start))
+
+    log = (await Journal.open(disk, SMALL)).log(1)
+
+    assert ({2: None}, 3) == (log.damaged, log.last_index)
 
 
 async def test_bytes_of_another_segment_never_parse(autojump_clock: MockClock) -> None:
@@ -163,8 +268,54 @@ async def test_damage_that_appears_while_running_is_found_by_the_read(
         await settle(journal)
         disk.rot(name=segment_name(1), offset=find(disk, 1, b"1/1;"))
 
-        with pytest.raises(CorruptJournal, match="entry 1 of Raft group 1 is damaged"):
+        with pytest.raises(DamagedEntry, match="entry 1 of Raft group 1 is damaged"):
             journal.log(1).command_at(1)
+        assert {1: 1} == journal.log(1).damaged
+
+
+async def test_the_scrub_finds_damage_that_nobody_has_read_at_a_bounded_rate(
+    autojump_clock: MockClock,
+) -> None:
+    disk = new_disk()
+    async with running(disk) as journal, trio.open_nursery() as nursery:
+        for index in range(1, 201):
+            journal.log(1).append(command(index), index, 1)
+        await settle(journal)
+        snapshots, bad = Snapshots(disk), []
+        await snapshots.save(1, 7, 1, 1, b"state")
+        disk.rot(name="snapshots/")
+        disk.rot(name=segment_name(1), offset=find(disk, 1, b"9/1;"))
+        scrubber = Scrubber(journal, snapshots, bytes_per_s=1000, on_bad_snapshot=bad.append)
+        nursery.start_soon(scrubber.run, 3600)
+
+        await trio.sleep(3600 + 20)
+        assert (True, 0) == (scrubber.is_running, scrubber.passes)
+        assert 0 < scrubber.done_bytes <= 20_000
+        await trio.sleep(200)
+
+        assert (1, {9: 1}, {1}, [1]) == (
+            scrubber.passes,
+            journal.log(1).damaged,
+            journal.condemned,
+            bad,
+        )
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_block_that_the_disk_cannot_read_is_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").write_bytes(b"x" * 10_000)
+    pread = os.pread
+
+    def with_bad_block(fd: int, size: int, offset: int) -> bytes:
+        if offset < 8192 and offset + size > 4096:
+            raise OSError(errno.EIO, "Input/output error")
+        return pread(fd, size, offset)
+
+    monkeypatch.setattr(os, "pread", with_bad_block)
+    with closing(RealDisk(tmp_path)) as disk, closing(disk.read_file("file")) as file:
+        assert b"x" * 96 + bytes(4096) + b"x" * 1808 == file.read(4000, 1 << 20)
 
 
 async def test_what_a_failed_sync_lost_is_written_again_before_it_counts(

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 import trio
+from trio._core import _run
 
 from chaos.simulation.client import Client
 from chaos.simulation.network import Socket
@@ -23,6 +24,7 @@ from leveret.amqp import Ack, ContentReceived, spec
 from leveret.transport import NodeId, TransportConfig
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+CHANCE = 11
 SETTLED = 30
 """Messages before the count begins."""
 PACKAGES = ("/cluster/leveret/", "/nodes/leveret/", "/pysyncobj/")
@@ -174,6 +176,9 @@ def costs_of_a_message(
         await consumer.call(spec.BasicConsume(queue=queue), spec.BasicConsumeOk)
         await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         world.nursery.start_soon(consume, consumer)
+        # Batches form by chance, which must not depend on how many draws the start has taken.
+        for rng in (world.network.rng, _run._r, *(h.disk._rng for h in world.hosts.values())):
+            rng.seed(CHANCE)
         await publish(publisher, queue, Load(SETTLED))
         costs = Costs(world)
         with costs.counting(monkeypatch):

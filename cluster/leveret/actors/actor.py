@@ -48,6 +48,13 @@ class Actor(Generic[M_contra]):
         is delivered at most once.
         """
 
+    def handle_error(self, error: Exception) -> bool:
+        """Return True to go on after an error in `receive` or `flush`, instead of crashing.
+
+        The rest of the batch stays in the mailbox, and `flush` is called after the next message.
+        """
+        return False
+
 
 class Probe:
     """Hooks that do nothing; override those that you need.

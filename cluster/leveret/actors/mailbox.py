@@ -113,7 +113,7 @@ class Mailbox(Ref[M]):
                 self._taken = count
                 self._flushed()
         except Exception as error:  # noqa: BLE001 - it is raised in the actor's own task
-            self._error = error
+            self._error = None if actor.handle_error(error) else error
             rest = None
         if rest is not None or self._error is not None:
             self._actor = None

@@ -3,6 +3,7 @@
 From the top down to the core; each folder uses only those below it:
 
 replicas    all groups of a node: which it leads, when snapshots are saved
+repair      damaged entries and snapshots, fetched from other replicas
 group       one group on one node: the actor that the broker uses, and what its member does
 snapshots   how they are kept, fetched by a member that lags behind the log, and copied
 state       what a group computes from its log, exactly once a command

@@ -26,6 +26,8 @@ TEMPORARY = ".tmp"
 _IOV_MAX = 1024  # POSIX's and Linux's limit of buffers in one writev
 _SLICE_BYTES = 1 << 20
 _LOCK = "lock"
+_BLOCK_BYTES = 4096
+_BAD_BLOCK = (errno.EIO, errno.EBADMSG)  # the latter from file systems with checksums
 _BLOCKED_S = 0.1
 """A read or write that takes longer has waited for the disk, unless it moved very much data."""
 _BYTES_PER_S = 50 << 20
@@ -74,10 +76,10 @@ class AppendFile(Protocol):
         """
 
     def write_again(self, offset: int, data: bytes) -> None:
-        """Write what stands at `offset` already, so that the next sync takes it to the disk.
+        """Overwrite the file from `offset` on, in the page cache only; `size` stays as it is.
 
-        For what an earlier sync may have lost: reads still show it, and nothing else would ever
-        write it, since the system takes it for clean.
+        Also for what an earlier sync may have lost: reads still show it, and nothing else would
+        ever write it, since the system takes it for clean.
         """
 
     def write_zeros(self, size: int) -> None:
@@ -94,7 +96,13 @@ class ReadFile(Protocol):
     """A file that is read anywhere."""
 
     def read(self, offset: int, size: int) -> bytes:
-        """Return up to `size` bytes from `offset`; fewer only at the end of the file."""
+        """Return up to `size` bytes from `offset`; fewer only at the end of the file.
+
+        Blocks that the disk can't read come as zeros, so they fail their checksums.
+        """
+
+    def evict(self, offset: int, size: int) -> None:
+        """Drop a range from the system's cache, so that the next read comes from the disk."""
 
     def close(self) -> None:
         """Close the file."""
@@ -342,15 +350,36 @@ class _RealReadFile:
 
     def read(self, offset: int, size: int) -> bytes:
         began_s = monotonic()
-        data = os.pread(self._fd, size, offset)
+        try:
+            data = os.pread(self._fd, size, offset)
+            while len(data) < size:
+                # A short read in mid-file needs a signal, a bad block or a size beyond 2 GiB.
+                more = os.pread(self._fd, size - len(data), offset + len(data))
+                if not more:
+                    break
+                data += more
+        except OSError as error:
+            if error.errno not in _BAD_BLOCK:
+                raise
+            return self._read_around_bad_blocks(offset, size)
         self._blocked.add(began_s, len(data))
-        while len(data) < size:
-            # A short read in mid-file needs a signal or a size beyond 2 GiB.
-            more = os.pread(self._fd, size - len(data), offset + len(data))
-            if not more:
-                break
-            data += more
         return data
+
+    def _read_around_bad_blocks(self, offset: int, size: int) -> bytes:
+        stop = min(offset + size, os.fstat(self._fd).st_size)
+        blocks = []
+        while offset < stop:
+            size = min(_BLOCK_BYTES - offset % _BLOCK_BYTES, stop - offset)
+            try:
+                blocks.append(os.pread(self._fd, size, offset))
+            except OSError:
+                blocks.append(bytes(size))
+            offset += size
+        return b"".join(blocks)
+
+    def evict(self, offset: int, size: int) -> None:
+        if hasattr(os, "posix_fadvise"):  # macOS lacks it
+            os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
         self._descriptors.close(self._fd)

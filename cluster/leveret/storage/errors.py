@@ -16,10 +16,9 @@ class SyncFailed(StorageError):
 
 
 class CorruptJournal(StorageError):
-    """A record that was durable is damaged or missing: the node must not start from this journal.
+    """A record that was durable is damaged or missing, and the node can't go on without it.
 
-    Serving from it could break promises already made (votes, acknowledged entries); the way back
-    is to join the cluster again with an empty disk.
+    Serving without it could break promises already made (votes, acknowledged entries).
     """
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
@@ -27,6 +26,17 @@ class CorruptJournal(StorageError):
         self.file = file
         self.offset = offset
         self.reason = reason
+
+
+class DamagedEntry(StorageError):
+    """An entry's command can't be read now. Its log has noted that, so it will be repaired.
+
+    is_lost: it won't, because no node has a whole copy.
+    """
+
+    def __init__(self, group: int, index: int, *, is_lost: bool = False) -> None:
+        super().__init__(f"entry {index} of Raft group {group} is damaged")
+        self.is_lost = is_lost
 
 
 class CorruptSnapshot(StorageError):

@@ -23,28 +23,23 @@ what it has, promises nothing, tries again twice a second, and goes on unaided.
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
 
 from leveret.actors import this_turn
 from leveret.storage.cache import CommandCache
-from leveret.storage.disk import Disk, ReadFile
-from leveret.storage.errors import CorruptJournal, SyncFailed
+from leveret.storage.disk import Disk
+from leveret.storage.end_marker import End, EndMarker
+from leveret.storage.errors import SyncFailed
+from leveret.storage.files import SegmentFiles
 from leveret.storage.gate import Gate
 from leveret.storage.log import GroupLog
-from leveret.storage.records import (
-    HEADER_BYTES,
-    MARK_BYTES,
-    Kind,
-    Record,
-    encode_header,
-    head,
-    new_record,
-)
-from leveret.storage.recovery import recover
+from leveret.storage.records import HEADER_BYTES, MARK_BYTES, Kind, Record, head
+from leveret.storage.recovery import mark_complete, mark_incomplete, recover
 from leveret.storage.reserve import Reserve, is_full
 from leveret.storage.segments import FOLDER, SEGMENT_BYTES_MAX, Tail, segment_name
 from leveret.storage.table import Row
@@ -54,7 +49,7 @@ log = logging.getLogger(__name__)
 _RETRY_S = 0.5
 _SEGMENT_BYTES_MIN = 1 << 16  # on a disk that is nearly full; a file takes some room of its own
 _VOUCH_AFTER_S = 1.0
-_OPEN_FILES_MAX = 64
+_CHECKPOINT_SPACING = 16
 _AHEAD_BYTES_MAX = 8 << 20  # limits what a power loss can take from `written` queues
 
 
@@ -94,6 +89,8 @@ class Journal:
         there for what makes room.
     sealed: the older segments and their sizes in bytes.
     gate: closed while groups are ahead of the disk.
+    condemned: the segments that are damaged. damaged_files: how many there were so far.
+    is_incomplete: it may lack votes and entries that this node has promised; see `recovery`.
     """
 
     def __init__(self, disk: Disk, config: JournalConfig) -> None:
@@ -125,14 +122,18 @@ class Journal:
         self._durable_listeners: list[Callable[[], None]] = []
         self._blocked_listeners: list[Callable[[bool], None]] = []
         self._segment_listeners: list[Callable[[], None]] = []
-        self._open_files: OrderedDict[int, ReadFile] = OrderedDict()
+        self.files = SegmentFiles(disk)
+        self.condemned: set[int] = set()
+        self.damaged_files = 0
+        self.is_incomplete = False
+        self._end_marker = EndMarker(disk)
 
     @classmethod
     async def open(cls, disk: Disk, config: JournalConfig) -> Journal:
         """Read what `disk` holds; all of it is durable afterwards.
 
         Raises:
-            CorruptJournal: durable data is damaged; see there.
+            CorruptJournal: whole records contradict each other.
             SyncFailed: the disk failed.
         """
         recovered = await recover(disk)
@@ -141,6 +142,10 @@ class Journal:
         journal._last_number = recovered.last_number
         for number, group in recovered.groups.items():
             journal.log(number).restore(group.saved, group.table, group.fetched)
+            journal.log(number).damaged = group.damaged
+        journal.is_incomplete = recovered.is_incomplete
+        for number, offset in recovered.damaged.items():
+            journal.condemn(number, offset)
         return journal
 
     @property
@@ -232,9 +237,8 @@ class Journal:
         if self._tail is not None:
             self._tail.close()
             self._tail = None
-        for file in self._open_files.values():
-            file.close()
-        self._open_files.clear()
+        self.files.close_all()
+        self._end_marker.close()
         self._reserve.close()
 
     # For the logs
@@ -248,22 +252,48 @@ class Journal:
         if not self._turn.at_end(self._write_now):
             self._wake_writer()
 
-    def read(self, group: int, row: Row) -> bytes:
-        """Return the command of an entry from its segment.
+    def read(self, group: int, row: Row) -> bytes | None:
+        """Return the command of an entry from its segment; None if it is damaged."""
+        command = self.files.read_entry(group, row)
+        if command is None:
+            self.condemn(row.segment, row.offset)
+        return command
 
-        Raises:
-            CorruptJournal: the segment holds something else there.
-        """
-        file = self._open_file(row.segment)
-        # Two reads, because it would take a copy to cut the header off a large command.
-        header = file.read(row.offset, HEADER_BYTES)
-        command = file.read(row.offset + HEADER_BYTES, row.length)
-        for kind in (Kind.ENTRY, Kind.KEEP):
-            record = new_record((kind, group, row.entry, row.term, command))
-            if header == encode_header(record, row.segment):
-                return command
-        reason = f"entry {row.entry} of Raft group {group} is damaged"
-        raise CorruptJournal(segment_name(row.segment), row.offset, reason)
+    # Damage
+
+    def condemn(self, segment: int, offset: int) -> None:
+        """Note that a segment is damaged at `offset`, so that `reclaim` empties and deletes it."""
+        if segment in self.condemned:
+            return
+        self.condemned.add(segment)
+        self.damaged_files += 1
+        log.warning(
+            "a journal file is damaged; check this node's disk. The node replaces the file, and "
+            "repairs what it still needs of it",
+            extra={"file": segment_name(segment), "offset": offset},
+        )
+        if self._tail is not None and self._tail.number == segment:
+            self._tail.end_here()
+            self.probe()
+
+    def durable_sizes(self) -> dict[int, int]:
+        """Return all segments, and how many of their bytes are durable."""
+        if self._tail is None or not self._tail.durable:
+            return self.sealed
+        return {**self.sealed, self._tail.number: self._tail.durable}
+
+    async def mark_incomplete(self) -> None:
+        """Set `is_incomplete` durably, before acknowledged entries are given up."""
+        self.is_incomplete = True
+        await mark_incomplete(self._disk)
+
+    async def mark_complete(self) -> None:
+        """Clear `is_incomplete`, once all that is buffered is durable."""
+        self.probe()  # the new segment's checkpoint comes after every gap
+        await self.wait_durable(self.appended)
+        if self.is_incomplete:
+            self.is_incomplete = False
+            await mark_complete(self._disk)
 
     # For the reclaimer
 
@@ -276,10 +306,10 @@ class Journal:
         self.buffer([Record(Kind.DROP, 0, number, 0) for number in numbers])
         await self.wait_durable(self.appended)
         for number in numbers:
-            file = self._open_files.pop(number, None)
-            if file is not None:
-                file.close()
-            self._disk.remove(segment_name(number))
+            self.files.close(number)
+            self.condemned.discard(number)
+            with suppress(FileNotFoundError):
+                self._disk.remove(segment_name(number))
 
     # The writer
 
@@ -446,10 +476,13 @@ class Journal:
 
     def _opening(self) -> list[Record]:
         """Return what a segment must begin with."""
-        opening = [head(self._sealed_with_tail())]
+        return self._restated(self.durable_sizes())
+
+    def _restated(self, older: dict[int, int]) -> list[Record]:
+        records = [head(older)]
         for group, found in self._logs.items():
-            opening += found.saved.records(group)
-        return opening
+            records += found.saved.records(group)
+        return records
 
     def _create_tail(self, needed_bytes: int) -> Tail:
         """Create the next segment: a smaller one where there is no room for a whole one.
@@ -481,11 +514,6 @@ class Journal:
 
     def _has_reserve(self, needed_bytes: int) -> bool:
         return 0 < self._reserve.size_bytes >= needed_bytes and self._reserve.is_whole
-
-    def _sealed_with_tail(self) -> dict[int, int]:
-        if self._tail is None or not self._tail.durable:
-            return self.sealed
-        return {**self.sealed, self._tail.number: self._tail.durable}
 
     def _next_flush(self, tail: Tail, opening: Sequence[Record]) -> tuple[int, list[Record]]:
         """Return how many changes fit into the next flush, and all its records."""
@@ -532,6 +560,8 @@ class Journal:
 
     def _note_synced(self) -> None:
         self.durable = self._syncing
+        if self._end_marker.last.segment != self._last_number:
+            self._mark_end()
         self._has_synced.unpark_all()
         was_ahead = self.gate.is_closed
         if was_ahead:
@@ -550,25 +580,57 @@ class Journal:
             listener()
 
     async def _vouch(self) -> None:
-        """After a second without writes, write a mark that vouches for the last flush.
+        """Once a second, and after the last write, note how far the journal is durable.
 
-        The next flush's mark would do it; without either, rot in the last flush would look like a
-        torn write. Not synced: it costs the disk nothing now, and the kernel writes it soon.
+        Without that, damage in the last flush could look like a torn write. Not synced: it costs
+        the disk nothing now, and the kernel writes it soon.
         """
         while True:
             await self._has_synced.park()
             seen = -1
             while seen != self.durable:
                 seen = self.durable
+                self._mark_end()
+                await self._end_marker.sync_once()
                 await trio.sleep(_VOUCH_AFTER_S)
+                self.checkpoint(spacing=_CHECKPOINT_SPACING)
             tail = self._tail
-            idle = self._written == self.durable and not self._buffered
-            if idle and tail is not None and not tail.is_vouched and tail.room >= 0:
-                try:
-                    tail.write(())
-                except OSError as error:
-                    if not is_full(error):
-                        raise
+            if tail is not None and not tail.is_vouched and self._written == self.durable:
+                self._write_unsynced(tail, ())
+
+    def checkpoint(self, *, spacing: int = 0) -> None:
+        """Restate what damage to earlier records must not lose (see `recovery`); not synced.
+
+        spacing: only if so many times its size was written since the last one.
+        """
+        tail = self._tail
+        if tail is None or not tail.durable:
+            return
+        size = len(self._logs) * 4 * HEADER_BYTES
+        if tail.size - tail.checkpoint_at > spacing * size:
+            self._write_unsynced(tail, self._restated(self.sealed))
+            tail.checkpoint_at = tail.size
+        self._mark_end()
+
+    def _write_unsynced(self, tail: Tail, records: Sequence[Record]) -> None:
+        if tail.room >= _size(records):
+            try:
+                tail.write(records)
+            except OSError as error:
+                if not is_full(error):
+                    raise
+
+    def _mark_end(self) -> None:
+        tail = self._tail
+        if tail is None or not tail.durable:
+            return
+        end = self._end_marker.last
+        if end.segment != tail.number:
+            end = End(tail.number)
+            with suppress(FileNotFoundError):
+                if self.files.open(tail.number).read(tail.capacity - 1, 1):
+                    end = end._replace(file_bytes=tail.capacity)
+        self._end_marker.write(end._replace(durable=tail.durable))
 
     async def _keep_reserve(self) -> None:
         """Take the reserve back when there is room for it, and for as much again.
@@ -596,18 +658,6 @@ class Journal:
         )
         for listener in self._blocked_listeners:
             listener(blocked)
-
-    def _open_file(self, segment: int) -> ReadFile:
-        file = self._open_files.get(segment)
-        if file is None:
-            file = self._open_files[segment] = self._disk.read_file(segment_name(segment))
-            # What is kept open to be read again must not use up what a next segment needs.
-            while len(self._open_files) > 1 and (
-                len(self._open_files) > _OPEN_FILES_MAX or self._disk.is_short_of_files
-            ):
-                _, oldest = self._open_files.popitem(last=False)
-                oldest.close()
-        return file
 
 
 def _size(records: Sequence[Record]) -> int:

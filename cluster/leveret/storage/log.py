@@ -9,13 +9,13 @@ Must not know: files, flushes, other groups.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import trio
 
 from leveret.storage.cache import CommandCache
-from leveret.storage.errors import LogViolation, NoSuchEntry
+from leveret.storage.errors import DamagedEntry, LogViolation, NoSuchEntry
 from leveret.storage.gate import Gate
 from leveret.storage.records import PAYLOAD_BYTES_MAX, Kind, Record, new_record
 from leveret.storage.table import UNWRITTEN, EntryTable, Row
@@ -34,8 +34,8 @@ class Sink(Protocol):
     def buffer(self, records: Sequence[Record]) -> None:
         """Take records that are to be written in this order, and all of them or none."""
 
-    def read(self, group: int, row: Row) -> bytes:
-        """Return the command of an entry that was written."""
+    def read(self, group: int, row: Row) -> bytes | None:
+        """Return the command of an entry that was written; None if it is damaged."""
 
 
 class Saved:
@@ -95,6 +95,10 @@ class GroupLog:
     gate: closed while groups are ahead of the disk.
     early_index: the machine may apply entries up to this one before they are committed.
     is_taken_back: the log has lost such an entry, so the machine's state is void.
+    damaged: the entries that can't be read until `repair`, with their terms. None: not even the
+        term is certain, and `term_at` must not be asked.
+    lost: those of them that are live, and of which no node has a whole copy.
+    on_damage: called when `damaged` grows.
     """
 
     def __init__(self, number: int, sink: Sink) -> None:
@@ -111,6 +115,9 @@ class GroupLog:
         self.live: Callable[[], Iterable[int]] | None = None
         self.left_through = 0
         """The newest segment that holds, for nobody, what this node had of a group that it left."""
+        self.damaged: dict[int, int | None] = {}
+        self.lost: set[int] = set()
+        self.on_damage: Callable[[], None] = lambda: None
         self.gate = sink.gate
         self.saved = Saved()
         self.table = EntryTable()
@@ -276,6 +283,7 @@ class GroupLog:
         Raises:
             LogViolation: the log has another entry there.
         """
+        self.repair(command, index, term)
         if index in self:
             if self.table.find(index) >= 0 and self.term_at(index) != term:
                 saved_term = self.term_at(index)
@@ -294,6 +302,87 @@ class GroupLog:
     def begin_again(self) -> None:
         """Note that the machine starts again from what is committed, after `is_taken_back`."""
         self.is_taken_back, self.early_index = False, 0
+
+    # Damage
+
+    def repair(self, command: bytes, index: int, term: int) -> None:
+        """Store a whole copy of an entry, if it is still damaged and may have this term."""
+        if index not in self.damaged or self.damaged[index] not in {None, term}:
+            return
+        del self.damaged[index]
+        self.lost.discard(index)
+        if self.fetched.pop(index, None) is None:
+            self.table.merge([Row(index, term, UNWRITTEN, 0, len(command))])
+        self._unwritten[index] = record = Record(Kind.KEEP, self.number, index, term, command)
+        self._buffer(record)
+
+    def mark_damaged(self, terms: Mapping[int, int | None]) -> None:
+        """Note that these committed entries must be repaired, whether the log has them or not."""
+        if not terms:
+            return
+        self.join_fetched()
+        rows = []
+        for index, term in terms.items():
+            position = self.table.find(index)
+            row = Row(index, 0, UNWRITTEN, 0, 0) if position < 0 else self.table.row(position)
+            rows.append(row._replace(term=term or row.term))
+        self.table.merge(rows)
+        self.damaged.update(terms)
+        self.on_damage()
+
+    def learn_terms(self, terms: Mapping[int, int]) -> None:
+        """Take the terms of damaged entries from a snapshot that was made of this log."""
+        self.mark_damaged({at: term for at, term in terms.items() if at in self.damaged})
+
+    def forget_damaged(self, live: Container[int]) -> None:
+        """Forget the damaged entries that are neither in the log nor live."""
+        dead = {at for at in self.damaged if at < self.first_index and at not in live}
+        if dead:
+            self.join_fetched()
+            self.table.select([index not in dead for index in self.table.indexes])
+            self.damaged = {at: term for at, term in self.damaged.items() if at not in dead}
+            self.lost -= dead
+
+    def realign(self, index: int, term: int, previous_term: int) -> None:
+        """Make the log continue a snapshot of entry `index`, and keep all that agrees with it.
+
+        Entries between the snapshot and the log's start must have been repaired before.
+        """
+        commit, records = self.commit_index, []
+        if not self.agrees(index, term):
+            cut = commit + 1 if index > commit else index - 1
+            self._forget_from(cut)
+            self.last_index = self.durable_index = self._written_index = index
+            self.commit_index = index
+            records += [
+                Record(Kind.TRUNCATE, self.number, cut, 0),
+                Record(Kind.TRUNCATE, self.number, index + 1, 0),
+            ]
+        self.first_index, self.commit_index = index - 1, max(self.commit_index, index)
+        self.table.merge([self.fetched.pop(at) for at in list(self.fetched) if at <= index])
+        self.mark_damaged(
+            {
+                at: of
+                for at, of in ((index - 1, previous_term), (index, term))
+                if self.table.find(at) < 0 or at in self.damaged
+            }
+        )
+        self._buffer(*records, Record(Kind.TRIM, self.number, index - 1, 0), self.commit_record())
+
+    def agrees(self, index: int, term: int) -> bool:
+        """Whether the log has had the committed entry `index` of this term."""
+        known = self.known_term(index) if index >= self.first_index else None
+        return index <= self.commit_index if known is None else known == term
+
+    def row(self, index: int) -> Row | None:
+        """Return where an entry lies; None if the log lacks it."""
+        position = self.table.find(index)
+        return self.fetched.get(index) if position < 0 else self.table.row(position)
+
+    def known_term(self, index: int) -> int | None:
+        """Return the term of an entry; None if the log lacks it, or its term is not certain."""
+        position = self.table.find(index)
+        return None if position < 0 else self.damaged.get(index, self.table.terms[position])
 
     # What readers ask
 
@@ -335,7 +424,7 @@ class GroupLog:
 
         Raises:
             NoSuchEntry: it is neither in the log nor live.
-            CorruptJournal: the disk returned something else than was written.
+            DamagedEntry: the disk returned something else than was written.
         """
         latest = self._latest
         if latest is not None and latest.number == index:
@@ -355,7 +444,13 @@ class GroupLog:
             command = cache.get(table.segments[position], table.offsets[position])
         if command is None:
             row = row or table.row(position)
+            if index in self.damaged:
+                raise DamagedEntry(self.number, index, is_lost=index in self.lost)
             command = self._sink.read(self.number, row)
+            if command is None:
+                self.damaged[index] = row.term
+                self.on_damage()
+                raise DamagedEntry(self.number, index)
             (cache.put_passing if is_passing else cache.put)(row.segment, row.offset, command)
         return command
 
@@ -363,6 +458,8 @@ class GroupLog:
         """Return (command, index, term) of the entries in [start, stop) as far as the log goes.
 
         bytes_max: stop when the commands have this many bytes; the first one always comes.
+
+        The list ends before a damaged entry, so it may be empty.
 
         Raises:
             NoSuchEntry: `start` was trimmed: the reader needs a snapshot.
@@ -382,7 +479,10 @@ class GroupLog:
             if found and size > bytes_max:
                 break
             record = unwritten.get(index)
-            command = self.command_at(index) if record is None else record.payload
+            try:
+                command = self.command_at(index) if record is None else record.payload
+            except DamagedEntry:
+                break
             found.append((command, index, terms[position]))
         return found
 
@@ -472,6 +572,8 @@ class GroupLog:
             for at in [at for at in self._unwritten if at >= index and self.table.find(at) >= 0]:
                 del self._unwritten[at]
         self.table.cut_from(index)
+        if self.damaged:
+            self.damaged = {at: term for at, term in self.damaged.items() if at in self}
         self._written_index = min(self._written_index, index - 1)
         self.durable_index = min(self.durable_index, index - 1)
 

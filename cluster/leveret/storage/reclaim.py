@@ -4,8 +4,8 @@ A sealed segment can go when it holds no entry of a log and no live entry: votes
 stand at the head of every newer segment. A segment of which less than a quarter is live has the
 rest moved: copied to the journal's end, so that the next call can give it up. So has one of which
 less than two thirds are, if this node has left a group that is in it: nothing else would ever give
-back the room of what went to other nodes. Nothing is changed in place, so a crash at any point
-leaves either the old copy or both.
+back the room of what went to other nodes. So has a damaged one. Nothing is changed in place, so a
+crash at any point leaves either the old copy or both.
 
 A copy costs room before it gives any back. So where room is short a segment is emptied only if
 all that is live in it fits into half of what is left: the rest is for what is settled.
@@ -13,13 +13,13 @@ all that is live in it fits into half of what is left: the rest is for what is s
 
 from __future__ import annotations
 
-from array import array
 from bisect import bisect_left
-from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
 
+from leveret.storage.errors import DamagedEntry
 from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
 from leveret.storage.records import HEADER_BYTES
@@ -43,9 +43,6 @@ async def reclaim(journal: Journal, *, bytes_max: int = 16 << 20) -> Reclaimed:
     To be called by one task, now and then, while `journal.run` runs. Returns when all is durable.
 
     bytes_max: move about as much as this, at most; what is left is for the next call.
-
-    Raises:
-        CorruptJournal: a live entry is damaged.
     """
     # Only what is sealed now: the counts below cannot rise for these while we yield to the loop,
     # because new entries and copies go to the tail.
@@ -53,7 +50,13 @@ async def reclaim(journal: Journal, *, bytes_max: int = 16 << 20) -> Reclaimed:
     usage = _Usage()
     for log in journal.logs:
         await usage.add(log)
-    dropped = tuple(number for number in sorted(candidates) if not usage.bytes.get(number))
+    # At the next start, only the gap in a damaged segment says which entries are in doubt.
+    in_doubt = any(None in log.damaged.values() for log in journal.logs)
+    dropped = tuple(
+        number
+        for number in sorted(candidates)
+        if not usage.bytes.get(number) and not (in_doubt and number in journal.condemned)
+    )
     if dropped:
         await journal.drop(dropped)
     left_through = max((log.left_through for log in journal.logs), default=0)
@@ -64,7 +67,7 @@ async def reclaim(journal: Journal, *, bytes_max: int = 16 << 20) -> Reclaimed:
     for number in sorted(candidates, key=lambda number: usage.bytes.get(number, 0)):
         used = usage.bytes.get(number, 0)
         worth = _MOVE_BELOW_LEFT if number <= left_through else _MOVE_BELOW
-        is_poor = used < candidates[number] * worth
+        is_poor = used < candidates[number] * worth or number in journal.condemned
         if is_short and moved_bytes + used > bytes_max:
             break
         if used and is_poor and number not in usage.pinned and moved_bytes < bytes_max:
@@ -125,28 +128,18 @@ async def _forget_dead(log: GroupLog) -> None:
     # A reset meanwhile may have put rows between these; then the next call will do.
     if not all(chosen) and indexes[: len(older)] == older:
         log.table.select(chosen)
+        log.damaged = {index: term for index, term in log.damaged.items() if index in log}
 
 
 async def _move_out(journal: Journal, number: int, bytes_max: int) -> int:
     """Copy entries that are in segment `number` to the journal's end; return their bytes."""
     moved_bytes = 0
     for log in journal.logs:
-        table = log.table
-        for index in [table.indexes[at] for at in _positions(table.segments, number)]:
+        for index in log.table.entries_in(number):
             if moved_bytes >= bytes_max:
                 return moved_bytes
             if index in log:
-                moved_bytes += HEADER_BYTES + log.move(index)
+                with suppress(DamagedEntry):  # its repair will move it
+                    moved_bytes += HEADER_BYTES + log.move(index)
             await trio.lowlevel.checkpoint()
     return moved_bytes
-
-
-def _positions(column: array[int], value: int) -> Iterator[int]:
-    """Yield where `value` stands in `column`; at C speed, for columns of a million rows."""
-    at = -1
-    while True:
-        try:
-            at = column.index(value, at + 1)
-        except ValueError:
-            return
-        yield at

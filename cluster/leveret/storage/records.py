@@ -44,7 +44,7 @@ class Kind(IntEnum):
     """What a record says; `number` and `term` are used as noted."""
 
     FLUSH = 1  # head of one flush; payload: see `mark`
-    HEAD = 2  # first record of a segment; payload: the older segments and their sizes
+    HEAD = 2  # begins a checkpoint; payload: the older segments and their sizes
     ENTRY = 3  # an entry (number: its index); payload: its command
     TRUNCATE = 4  # entries from `number` on are gone
     VOTE = 5  # current `term`; number: 0 for no vote, else the node voted for, plus one
@@ -100,6 +100,16 @@ def parse(data: memoryview, offset: int, segment: int) -> Parsed | None:
         return None
     seed = xxh3_64_intdigest(data[offset + 8 : start], segment)
     if xxh3_64_intdigest(data[start:end], seed) != checksum:
+        return None
+    return Parsed(kind, group, number, term, offset, length - HEADER_BYTES)
+
+
+def parse_header(data: memoryview, offset: int) -> Parsed | None:
+    """Return what the header at `offset` claims, without its checksum; None if it can't be one."""
+    if offset + HEADER_BYTES > len(data):
+        return None
+    _, length, kind, group, number, term = _HEADER.unpack_from(data, offset)
+    if length < HEADER_BYTES or not Kind.FLUSH <= kind <= Kind.DROP:
         return None
     return Parsed(kind, group, number, term, offset, length - HEADER_BYTES)
 

@@ -7,31 +7,16 @@
 
 A flush is written by one write and followed by one sync, and the next flush is written only after
 that sync. So of a flush that was not synced any sectors may be missing (the disk may reorder
-them), but everything before it is durable, and its own mark says so. A flush counts whole or not
-at all. That is how a torn tail is told from rot:
-
-* damage behind which no mark vouches for it: a torn write, nobody was told that it was safe; cut;
-* damage before the `durable` offset of a later mark: durable data was lost; `CorruptJournal`.
+them), but everything before it is durable, and its own mark says so. That is how `reader` tells a
+torn write from damage.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from leveret.storage.disk import AppendFile, Disk
-from leveret.storage.errors import CorruptJournal
-from leveret.storage.records import (
-    HEADER_BYTES,
-    MARK_BYTES,
-    MARK_MAGIC,
-    Kind,
-    Parsed,
-    Record,
-    encode_header,
-    mark,
-    parse,
-    read_mark,
-)
+from leveret.storage.records import HEADER_BYTES, MARK_BYTES, Record, encode_header, mark
 
 FOLDER = "segments"
 _AHEAD_BYTES = 64 << 10  # of zeros; a larger flush needs none
@@ -54,6 +39,7 @@ class Tail:
 
     def __init__(self, number: int, file: AppendFile, capacity: int) -> None:
         self.number = number
+        self.checkpoint_at = 0  # offset after the last checkpoint
         self.durable = 0  # offset; everything before it survives a power loss
         self._file = file
         self._capacity = capacity
@@ -76,6 +62,16 @@ class Tail:
     def room(self) -> int:
         """Bytes of records that one more flush can hold."""
         return self._capacity - self._file.size - MARK_BYTES
+
+    @property
+    def size(self) -> int:
+        """Bytes that were written."""
+        return self._file.size
+
+    @property
+    def capacity(self) -> int:
+        """Bytes that it can hold."""
+        return self._capacity
 
     @property
     def unsynced_bytes(self) -> int:
@@ -158,64 +154,3 @@ class Tail:
     def close(self) -> None:
         """Close the file as it is."""
         self._file.close()
-
-
-class SegmentReader:
-    """A whole segment in memory, taken apart.
-
-    data: all of the file.
-    end: after `flushes` ran out, the offset behind the last whole flush.
-    durable: then, how far the segment is durable by its own account; the rest may not be.
-    """
-
-    def __init__(self, disk: Disk, number: int) -> None:
-        self.name = segment_name(number)
-        self._number = number
-        file = disk.read_file(self.name)
-        try:
-            self.data = file.read(0, SEGMENT_BYTES_MAX)
-        finally:
-            file.close()
-        self.view = memoryview(self.data)
-        self.end = self.durable = 0
-
-    def flushes(self, *, size: int | None = None) -> Iterator[list[Parsed]]:
-        """Yield the records of each whole flush, from the start; stop at the first damage.
-
-        size: read no further than this.
-        """
-        view = self.view if size is None else self.view[:size]
-        number = self._number
-        self.end = self.durable = 0
-        while (found := parse(view, self.end, number)) is not None and found.kind == Kind.FLUSH:
-            offset = self.end + MARK_BYTES
-            durable, length = read_mark(view, found)
-            end = offset + length
-            records = []
-            while offset < end and (record := parse(view, offset, number)) is not None:
-                records.append(record)
-                offset += HEADER_BYTES + record.length
-            if offset != end:
-                return
-            self.end, self.durable = end, durable
-            if records:
-                yield records
-
-    def check_tail(self) -> None:
-        """Make sure that what follows `end` was never durable.
-
-        Raises:
-            CorruptJournal: a later mark says that it was.
-        """
-        at = self.data.find(MARK_MAGIC, self.end)
-        while at >= 0:
-            found = parse(self.view, max(at - HEADER_BYTES, 0), self._number)
-            if found is not None and found.kind == Kind.FLUSH:
-                durable, _ = read_mark(self.view, found)
-                if durable > self.end:
-                    raise CorruptJournal(
-                        self.name,
-                        self.end,
-                        f"the journal file is damaged somewhere in its first {durable} bytes",
-                    )
-            at = self.data.find(MARK_MAGIC, at + 1)

@@ -13,11 +13,14 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
+from leveret.storage.bitflips import search
 from leveret.storage.disk import TEMPORARY, Disk
 from leveret.storage.errors import CorruptSnapshot
 from leveret.storage.reserve import Reserve, is_full
@@ -29,6 +32,8 @@ _FILE = re.compile(rf"([0-9]{{3}})-([0-9]{{20}}){re.escape(_SUFFIX)}")
 _MAGIC = b"LvrtSnp1"
 _CHECKSUM = struct.Struct("<Q")
 _HEADER = struct.Struct("<8sQQQQQ")  # magic, group, index, term, previous term, size of the state
+_READ_BYTES = 16 << 20
+_COPY = f"{FOLDER}/%03d.copy"
 _STATE_AT = _CHECKSUM.size + _HEADER.size
 
 
@@ -51,12 +56,16 @@ class Snapshot:
 class Snapshots:
     """All groups' snapshots on one disk."""
 
-    def __init__(self, disk: Disk, *, reserve_bytes: int = 0) -> None:
+    def __init__(self, disk: Disk, *, reserve_bytes: int = 0, copied: Collection[int] = ()) -> None:
         """Take over the folder.
 
         reserve_bytes: room that is held for a full disk; 0 for none.
+        copied: the groups whose snapshots are stored twice, because no other node has them.
         """
         self._disk = disk
+        self._copied = copied
+        self._saved: set[int] = set()
+        """The groups that are known to have a snapshot."""
         # Left over by an earlier process.
         for name in disk.list(FOLDER):
             if name.endswith(TEMPORARY):
@@ -79,6 +88,10 @@ class Snapshots:
                     self._disk.remove(_name(group, older))
         finally:
             self._reserve.take()
+        self._saved.add(group)
+        if group in self._copied:
+            with suppress(OSError):
+                await self._disk.write_aside(_COPY % group, [checksum + rest, state])
 
     def newest(self, group: int, *, log_first_index: int) -> Snapshot | None:
         """Return the newest undamaged snapshot of `group`, or None if its log has everything.
@@ -91,13 +104,14 @@ class Snapshots:
         """
         damaged: list[str] = []
         for index in reversed(self._indexes(group)):
-            found = self._read(group, index)
-            if found is None:
+            found = _decoded(self._read(_name(group, index)), group)
+            if found is None or found.index != index:
                 damaged.append(_name(group, index))
             elif index + 1 < log_first_index:
                 break
             else:
-                return Snapshot(group, index, *found, damaged=tuple(damaged))
+                self._saved.add(group)
+                return replace(found, damaged=tuple(damaged))
         if damaged or log_first_index > 1:
             why = f"damaged: {', '.join(damaged)}" if damaged else "the file is missing"
             raise CorruptSnapshot(
@@ -106,10 +120,41 @@ class Snapshots:
             )
         return None
 
-    def remove(self, group: int) -> None:
-        """Remove all snapshots of `group`, whose log has durably forgotten what they covered."""
+    def verify(self, group: int) -> tuple[bool, int]:
+        """Read a group's snapshot from the disk; return whether it is whole, and its size."""
+        if group not in self._saved and not self._indexes(group):
+            return True, 0
+        index = max(self._indexes(group), default=0)
+        data = self._read(_name(group, index), is_from_disk=True)
+        return _is_whole(data), len(data)
+
+    async def repair(self, group: int, *, log_first_index: int) -> bool:
+        """Restore a damaged snapshot from its copy, or by correcting a flipped bit, if that works.
+
+        Raises:
+            OSError, SyncFailed: as `save`.
+        """
+        found = _decoded(self._read(_COPY % group), group)
+        if found is None or found.index <= log_first_index:
+            data = bytearray(self._read(_name(group, max(self._indexes(group), default=0))))
+            await search(data, partial(_is_whole, data))
+            found = _decoded(bytes(data), group)
+        if found is None or found.index <= log_first_index:
+            return False
+        await self.save(group, found.index, found.term, found.prev_term, found.state)
+        self.remove(group, after=found.index)
+        return True
+
+    def remove(self, group: int, *, after: int = 0) -> None:
+        """Remove the snapshots of `group` that are of later entries than `after`.
+
+        Its log has durably forgotten what they covered, or they are damaged.
+        """
+        if not after:
+            self._saved.discard(group)
         for index in self._indexes(group):
-            self._disk.remove(_name(group, index))
+            if index > after:
+                self._disk.remove(_name(group, index))
 
     async def leave(self, group: int, index: int) -> None:
         """Remember durably that this node was struck off a group by entry `index`.
@@ -162,25 +207,21 @@ class Snapshots:
             else:
                 return
 
-    def _read(self, group: int, index: int) -> tuple[int, int, bytes] | None:
-        """Return (term, previous term, state), or None if the file is damaged."""
-        file = self._disk.read_file(_name(group, index))
+    def _read(self, name: str, *, is_from_disk: bool = False) -> bytes:
+        """Return a whole file; nothing if it is missing."""
         try:
-            header = file.read(0, _STATE_AT)
-            if len(header) < _STATE_AT:
-                return None
-            magic, *numbers, size = _HEADER.unpack_from(header, _CHECKSUM.size)
-            if (magic, *numbers[:2]) != (_MAGIC, group, index):
-                return None
-            # Not `size` as it stands there: a flipped bit could ask for more than there is memory.
-            state = file.read(_STATE_AT, min(size, 1 << 40)) if size < 1 << 40 else b""
+            file = self._disk.read_file(name)
+        except FileNotFoundError:
+            return b""
+        try:
+            if is_from_disk:
+                file.evict(0, 0)
+            parts: list[bytes] = []
+            while part := file.read(len(parts) * _READ_BYTES, _READ_BYTES):
+                parts.append(part)
         finally:
             file.close()
-        (checksum,) = _CHECKSUM.unpack_from(header)
-        seed = xxh3_64_intdigest(header[_CHECKSUM.size :])
-        if len(state) != size or xxh3_64_intdigest(state, seed) != checksum:
-            return None
-        return numbers[2], numbers[3], state
+        return b"".join(parts)
 
     def _indexes(self, group: int) -> list[int]:
         """Return the indexes of the group's snapshots, ascending; other files are not ours."""
@@ -195,3 +236,20 @@ class Snapshots:
 
 def _name(group: int, index: int) -> str:
     return f"{FOLDER}/{group:03d}-{index:020d}{_SUFFIX}"
+
+
+def _is_whole(data: bytes | bytearray) -> bool:
+    if len(data) < _STATE_AT:
+        return False
+    view = memoryview(data)
+    seed = xxh3_64_intdigest(view[_CHECKSUM.size : _STATE_AT])
+    return (xxh3_64_intdigest(view[_STATE_AT:], seed),) == _CHECKSUM.unpack_from(data)
+
+
+def _decoded(data: bytes, group: int) -> Snapshot | None:
+    """Return the snapshot in a file; None if the file is damaged."""
+    if not _is_whole(data):
+        return None
+    magic, of, index, term, prev_term, _ = _HEADER.unpack_from(data, _CHECKSUM.size)
+    is_ours = (magic, of) == (_MAGIC, group)
+    return Snapshot(group, index, term, prev_term, data[_STATE_AT:]) if is_ours else None

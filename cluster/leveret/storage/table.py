@@ -10,6 +10,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
 
@@ -65,6 +66,15 @@ class EntryTable:
         if position < count and indexes[position] == index:
             return position
         return -1
+
+    def entries_in(self, segment: int) -> list[int]:
+        """Return the indexes of the entries that lie in a segment; quick for a million rows."""
+        found, at = [], -1
+        with suppress(ValueError):
+            while True:
+                at = self.segments.index(segment, at + 1)
+                found.append(self.indexes[at])
+        return found
 
     def append(self, entry: int, term: int, segment: int, offset: int, length: int) -> None:
         """Add a row behind all others; its fields as in `Row`, which need not be made for it."""

@@ -62,6 +62,7 @@ class Hello:
             "software": me.software,
             "format": me.newest_format,
             "restored": me.restored,
+            "recovering": int(me.is_recovering),
             "instance": me.instance,
             "dial": self.dial,
             "nonce": self.nonce,
@@ -86,6 +87,7 @@ class Hello:
             software=fields.text("software"),
             newest_format=fields.format(),
             restored=fields.optional("restored"),
+            is_recovering=bool(fields.optional("recovering")),
             instance=fields.octets("instance", low=1, high=64),
         )
         dial, resume = fields.integer("dial"), fields.optional("resume")

@@ -40,6 +40,8 @@ class Identity:
     restored: int = 0
     """When the cluster began anew from a back-up, in ms since 1970; 0 if it never did. It and the
     one that was copied have the same name and secrets, and nothing to say to each other."""
+    is_recovering: bool = False
+    """The node only repairs its data folder. Others answer it, but don't count it as up."""
     instance: bytes
     """Random, made at each start: tells two processes with the same data folder apart."""
 

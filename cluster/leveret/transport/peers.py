@@ -193,6 +193,11 @@ class Peers:
         link = self._links.get(node)
         return link is not None and link.queue(channel, payload, is_urgent=is_urgent)
 
+    @property
+    def linked(self) -> frozenset[NodeId]:
+        """The nodes that are up, and those that only repair their data folders."""
+        return frozenset(self._links)
+
     def congested(self, node: NodeId) -> bool:
         """Tell whether so much is queued for `node` that producers should hold back."""
         link = self._links.get(node)
@@ -307,7 +312,7 @@ class Peers:
     def _find_overdue(self) -> None:
         ticks = self._unresponsive_ticks
         for node in ticks:
-            ticks[node] = 0 if self._is_responsive(node) else ticks[node] + 1
+            ticks[node] = 0 if node in self.up and self._is_responsive(node) else ticks[node] + 1
         overdue = frozenset(node for node in ticks if ticks[node] >= OVERDUE_TICKS)
         if overdue and 2 * (1 + sum(map(self._is_responsive, self._members))) <= 1 + len(
             self._members
@@ -566,6 +571,8 @@ class Peers:
             self._report_down(old)
         self._links[node] = link
         self._incarnations[node] = they.incarnation  # `_check` has seen that it is not older
+        if they.is_recovering:
+            return
         self.up |= {node}
         self.overdue -= {node}
         self._unresponsive_ticks.pop(node, None)
@@ -618,9 +625,11 @@ class Peers:
         if self._links.get(node) is not link:
             return
         del self._links[node]
-        self.up -= {node}
+        was_up, self.up = node in self.up, self.up - {node}
         self._relays.link_down(node)
         self._dialler.link_down()
+        if not was_up:
+            return
         log.warning(
             "lost the connection to another node; trying to connect again",
             extra={"peer": node, "reason": link.failure},

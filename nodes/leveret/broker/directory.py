@@ -13,7 +13,6 @@ from leveret.actors import ActorStopped, Ref, tell
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.histories.records import is_history
-from leveret.storage import CorruptJournal
 from leveret.transport import NodeId, Peers
 
 from .announcements.announcer import Announcer
@@ -400,17 +399,11 @@ class Directory:
         None would say that there is no such queue, and what is published to it would be confirmed.
         """
         try:
-            return self._supervisor.spawn(
-                make, name, limit=MAILBOX_MAX, heir=heir, escalates=self._is_to_end
-            )
+            return self._supervisor.spawn(make, name, limit=MAILBOX_MAX, heir=heir)
         except ActorStopped:
             ended: Ref[M] = Ref(name, high=1, limit=1)
             ended.close()
             return ended
-
-    def _is_to_end(self, error: Exception) -> bool:
-        """Say whether this node's disk has lost what others have: it fetches that at its start."""
-        return isinstance(error, CorruptJournal) and len(self.catalog.model.nodes()) > 1
 
     def _applied(self, uid: int, effects: list[Effect]) -> None:
         # Here it is led: what came to it may be too much, or have its time, though nobody on this

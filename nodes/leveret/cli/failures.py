@@ -14,9 +14,11 @@ from leveret.cli.local.free_ports import free_address, trouble_with
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.definitions.contents import DefinitionsError
 from leveret.node.members.membership import MembershipError
+from leveret.node.repair.folder import DataLost
 from leveret.storage.errors import (
     CorruptJournal,
     CorruptSnapshot,
+    DamagedEntry,
     FolderInUse,
     NewerFormat,
     SyncFailed,
@@ -68,11 +70,15 @@ def _known(error: BaseException, config: NodeConfig) -> Failure | None:
             return PortUnusable(text)
     if isinstance(error, FolderInUse):
         return DataUnusable(f"{error}; choose another folder with --data-dir")
-    if isinstance(error, CorruptJournal | CorruptSnapshot):
+    if isinstance(error, DataLost):
         return DataUnusable(
-            f"the data in {config.node.data_dir} is damaged: {error}. If this node is part of a"
-            " cluster, start it again, and it gets the data from the others. If not, restore a"
-            " back-up"
+            f"the data in {config.node.data_dir} is damaged: {error}. To see what is lost and go on"
+            f" without it, run `leveret ctl repair --data-dir {config.node.data_dir}`"
+        )
+    if isinstance(error, CorruptJournal | CorruptSnapshot | DamagedEntry):
+        return DataUnusable(
+            f"the data in {config.node.data_dir} is damaged: {error}. Start the node again:"
+            " it repairs what it can. If this error remains, restore a back-up"
         )
     if isinstance(error, NewerFormat):
         return DataUnusable(

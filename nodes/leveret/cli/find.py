@@ -55,6 +55,12 @@ def find_node(data_dir: Path | None, name: str | None, *, is_any_member: bool = 
     )
 
 
+def stopped_node() -> Path | None:
+    """Return the data folder below the current one, if there is exactly one."""
+    folders = [*NODES.glob("*/segments"), *CLUSTER.glob("*/segments")]
+    return folders[0].parent.absolute() if len(folders) == 1 else None
+
+
 def _named(name: str) -> Path:
     if "/" in name or name in {"", ".", ".."}:
         raise BadConfiguration(
@@ -66,7 +72,7 @@ def _named(name: str) -> Path:
     if host and number.isdecimal():  # one of the processes of a node
         places += [folder_of(NODES / one, int(number)) for one in (host, f"node-{host}")]
     found = [place.absolute() for place in places if place.is_dir()]
-    running = [place for place in found if _runs(place)]
+    running = [place for place in found if is_running(place)]
     if found:
         return (running or found)[0]
     raise NodeUnreachable(
@@ -78,7 +84,7 @@ def _named(name: str) -> Path:
 def _running(*, is_any_process: bool) -> Iterator[Path]:
     for socket_file in sorted({*NODES.glob(f"*/{SOCKET_FILE}"), *CLUSTER.glob(f"*/{SOCKET_FILE}")}):
         folder = socket_file.parent.absolute()
-        found = _process_of(folder) if is_any_process else folder if _runs(folder) else None
+        found = _process_of(folder) if is_any_process else folder if is_running(folder) else None
         if found is not None:
             yield found
 
@@ -86,10 +92,10 @@ def _running(*, is_any_process: bool) -> Iterator[Path]:
 def _process_of(folder: Path) -> Path | None:
     """Return the folder of the first process that runs on a node's data folder."""
     places = [folder, *(folder_of(folder, number) for number in further(folder))]
-    return next((place for place in places if _runs(place)), None)
+    return next((place for place in places if is_running(place)), None)
 
 
-def _runs(folder: Path) -> bool:
+def is_running(folder: Path) -> bool:
     """Say whether somebody listens on the control socket; a killed node leaves its file."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(CONNECT_WITHIN_S)

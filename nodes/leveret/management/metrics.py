@@ -22,6 +22,7 @@ from leveret.node.doors.calls import Call
 from leveret.node.doors.http import route
 from leveret.node.operations.cluster.overview import NodeDescribed, describe_here
 from leveret.node.operations.queues.counts import QueueFill, count_queues_here
+from leveret.node.operations.repair import Scrub, scrub_status
 from leveret.node.operations.replies import GroupHere, Totals
 from leveret.node.operations.rights import check_tag
 from leveret.node.operations.workflows.runs import listed_counts
@@ -305,6 +306,20 @@ def _family(kind: type[F], name: str, about: str, rows: Samples, labels: Iterabl
     return family
 
 
+def _of_damage(scrub: Scrub) -> Iterator[Metric]:
+    for name, value, about in (
+        ("damaged_files", scrub.damaged_files, "Journal files in which damage was found"),
+        ("repaired_records", scrub.repaired, "Log entries and snapshots that were repaired"),
+        ("scrubs", scrub.passes, "Completed scrubs"),
+    ):
+        yield _family(CounterMetricFamily, f"leveret_storage_{name}", about, [((), value)])
+    for name, value, about in (
+        ("damaged_records", scrub.damaged, "Log entries and snapshots that wait for their repair"),
+        ("lost_records", scrub.lost, "Log entries with waiting messages that no node has whole"),
+    ):
+        yield _family(GaugeMetricFamily, f"leveret_storage_{name}", about, [((), value)])
+
+
 def _of_node(call: Call, node: NodeDescribed) -> Iterator[Metric]:
     yield from _about(call)
     yield _of_workflows(call)
@@ -317,6 +332,7 @@ def _of_node(call: Call, node: NodeDescribed) -> Iterator[Metric]:
         place = f"rabbitmq_global_messages_{name}"
         yield _family(CounterMetricFamily, place, about, [(protocol, value)], PROTOCOL)
     # What is told to no other node.
+    yield from _of_damage(scrub_status(call.parts))
     for name, value, about in (
         ("publishers", counters.publishers, "Channels that have published"),
         ("consumers", counters.consumers, "Consumers"),

@@ -37,7 +37,7 @@ from leveret.broker.tracing.spans import Spans
 from leveret.consensus import Replicas
 from leveret.processors.here import Processors
 from leveret.processors.place import Surroundings
-from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, SyncFailed, write_in_need
+from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, Scrubber
 from leveret.stream.messages import record_of
 from leveret.transport import Address
 
@@ -47,16 +47,16 @@ from .configuration.sections import NodeConfig
 from .doors.amqp10 import respond
 from .doors.socket import ControlServer
 from .endpoints import Endpoints
-from .ground import SOFTWARE, Ground, lay_ground
-from .machine.damage import DamagedFolder, put_aside
+from .ground import SOFTWARE, Ground, lay_ground, make_links
+from .machine.boots import last_boot_of, next_boot
 from .machine.memory import MemoryWatch
 from .machine.space import give_space_back
 from .members.admission import Admissions
-from .members.founding import found_if_new
+from .members.founding import found_if_new, has_history, note_history
 from .members.introductions import Introductions
 from .members.lost_nodes import LostNodes
 from .members.majority import Majority
-from .members.membership import BOOT_FILE, Membership, become_member, renew_incarnation, settled
+from .members.membership import Membership, become_member, renew_incarnation, settled
 from .members.placing import Placing
 from .members.roster import Roster
 from .members.upgrades import Upgrades
@@ -69,6 +69,8 @@ from .operations.queue_pasts import QueuePasts
 from .operations.rates import Flows, RateMeter
 from .operations.registry import OPERATIONS
 from .outside import REAL, Outside
+from .repair.catalog_copy import save_after_changes
+from .repair.folder import DamagedFolder, opened, put_aside, recover_alone, recover_in_cluster
 from .span_export import export_spans
 from .start import GUEST, forget_others, merge_later, register, unless_stopped, until_voters
 
@@ -119,12 +121,14 @@ async def serve_until(
         try:
             await _open_and_run(stop, config, member, disk, on_ready, outside, stop_app)
         except DamagedFolder as damage:
-            if len(member.members) < 2:
-                raise damage.reason from None
-            # First the new incarnation, which nobody counts on; then the old promises may go.
-            member = await renew_incarnation(disk, member, now_ms=outside.wall_clock_ms())
-            put_aside(disk, damage.reason)
-            await _open_and_run(stop, config, member, disk, on_ready, outside, stop_app)
+            recover = partial(_recover, config, member, disk, outside, damage)
+            member = await unless_stopped(stop, recover)
+            if member is None:
+                return
+            try:
+                await _open_and_run(stop, config, member, disk, on_ready, outside, stop_app)
+            except DamagedFolder as again:
+                raise again.reason from None
     finally:
         disk.close()
 
@@ -143,26 +147,60 @@ async def _open_and_run(
     Raises:
         DamagedFolder: before anything of the node runs.
     """
-    last_boot = _last_boot(disk)
-    boot = await _next_boot(disk, last_boot, outside.wall_clock_ms())
+    last_boot = last_boot_of(disk)
+    boot = await next_boot(disk, outside.wall_clock_ms())
     try:
-        journal = await Journal.open(
-            disk,
-            JournalConfig(
-                segment_bytes=config.storage.segment_bytes,
-                cache_bytes=config.storage.cache_bytes,
-                reserve_bytes=config.storage.reserve_bytes * 3 // 4,
-            ),
-        )
+        journal = await Journal.open(disk, _journal_config(config))
     except CorruptJournal as error:
         raise DamagedFolder(error) from error
     with ExitStack() as held:
         held.callback(journal.close)
+        if journal.is_incomplete:
+            raise DamagedFolder(CorruptJournal("segments", 0, "the end of the journal is lost"))
+        if journal.is_empty and has_history(disk) and len(member.members) < 2:
+            raise CorruptJournal("segments", 0, "the journal is missing")
         if last_boot and journal.is_empty and not member.is_founding:
             # It keeps no promise that an earlier journal may have given.
             member = await renew_incarnation(disk, member, now_ms=outside.wall_clock_ms())
         ground = lay_ground(config, member, outside, disk, journal, boot, held)
         await _run(stop, ground, held, on_ready, stop_app)
+
+
+def _journal_config(config: NodeConfig) -> JournalConfig:
+    return JournalConfig(
+        segment_bytes=config.storage.segment_bytes,
+        cache_bytes=config.storage.cache_bytes,
+        reserve_bytes=config.storage.reserve_bytes * 3 // 4,
+    )
+
+
+async def _recover(
+    config: NodeConfig, member: Membership, disk: Disk, outside: Outside, damage: DamagedFolder
+) -> Membership:
+    """Repair a damaged folder so that the node can start; return what the folder is afterwards.
+
+    Raises:
+        DataLost, CorruptJournal: a node without others can't.
+    """
+    groups, is_alone = 1 + config.consensus.shards, len(member.members) < 2
+    await note_history(disk)
+    try:
+        async with opened(disk, member, _journal_config(config), groups=groups) as folder:
+            if is_alone:
+                await recover_alone(folder)
+                return member
+            boot = await next_boot(disk, outside.wall_clock_ms())
+            _, peers, _, _ = make_links(config, member, outside, boot, is_recovering=True)
+            peers.take_unknown(lambda: True)
+            if await recover_in_cluster(folder, disk, peers):
+                return member
+    except CorruptJournal:
+        if is_alone:
+            raise
+    # First the new incarnation, which nobody counts on; then the old promises may go.
+    member = await renew_incarnation(disk, member, now_ms=outside.wall_clock_ms())
+    put_aside(disk, damage.reason)
+    return member
 
 
 async def _run(
@@ -183,7 +221,7 @@ async def _run(
         ground.peers,
         name=member.name,
         peer=str(member.members[ground.node]),
-        is_fresh=lambda: replicas.is_fresh,
+        is_fresh=lambda: replicas.is_fresh and not has_history(ground.disk),
     )
     roster = Roster(
         member,
@@ -227,6 +265,9 @@ async def _run(
                 nursery.start_soon(parts.placing.run)
                 nursery.start_soon(_lost_nodes(ground).run)
             nursery.start_soon(_upgrades(ground).run)
+            nursery.start_soon(parts.scrubber.run, config.storage.scrub_interval_s)
+            if len(member.members) < 2:
+                nursery.start_soon(save_after_changes, ground.catalog, replicas)
             if ground.outside.has_control_socket:
                 await nursery.start(ControlServer(config.node.data_dir, controls).run)
             if ground.outside.management is not None:
@@ -260,6 +301,7 @@ async def _run(
             await ports.listener.close_all(SHUTDOWN_REASON)
             directory.recorder.flush()
         await _write_last(replicas)
+        ground.journal.checkpoint()
         nursery.cancel_scope.cancel()
 
 
@@ -348,6 +390,12 @@ def _parts(
         started_s=trio.current_time(),
         disk=ground.disk,
         journal=ground.journal,
+        scrubber=Scrubber(
+            ground.journal,
+            ground.snapshots,
+            bytes_per_s=ground.config.storage.scrub_bytes_per_s,
+            on_bad_snapshot=ground.replicas.repairer.note_bad_snapshot,
+        ),
         alarms=alarms,
         aside=ground.aside,
         peers=ground.peers,
@@ -472,26 +520,3 @@ async def _write_last(replicas: Replicas) -> None:
             await written.wait()
     with trio.move_on_after(LAST_WRITES_S):
         await replicas.save_snapshots()
-
-
-def _last_boot(disk: Disk) -> int:
-    """Return the number of the last start from this folder; 0 at the first."""
-    try:
-        file = disk.read_file(BOOT_FILE)
-    except FileNotFoundError:
-        return 0
-    try:
-        return int(file.read(0, 20) or b"0")
-    finally:
-        file.close()
-
-
-async def _next_boot(disk: Disk, last: int, wall_clock_ms: int) -> int:
-    """Return a number greater than at every earlier start from this folder, and keep it."""
-    # The clock makes it greater than those of an earlier life whose folder was lost, too.
-    boot = max(last + 1, wall_clock_ms)
-    try:
-        await write_in_need(disk, BOOT_FILE, [b"%d" % boot])
-    except OSError as error:  # full, most likely: to be said in words, it is nobody's bug
-        raise SyncFailed(f"{BOOT_FILE}: {error.strerror}") from error
-    return boot

@@ -20,17 +20,17 @@ from leveret.consensus import (
     Replicas,
     ReplicasConfig,
 )
-from leveret.storage import CorruptSnapshot, Disk, Journal, Snapshots
+from leveret.storage import CorruptSnapshot, DamagedEntry, Disk, Journal, Snapshots
 from leveret.transport import Identity, NodeId, Peers
 
 from .configuration.sections import NodeConfig
 from .machine.aside import Aside
-from .machine.damage import DamagedFolder
 from .machine.steady_clock import SteadyClock
 from .members.membership import Membership, provide_credentials
 from .members.roster import Desired
 from .members.survival import Survival
 from .outside import Outside
+from .repair.folder import DamagedFolder
 from .version import version
 
 SOFTWARE: Final = f"leveret {version()}"
@@ -45,6 +45,7 @@ class Ground:
     outside: Outside
     disk: Disk
     journal: Journal
+    snapshots: Snapshots
     identity: Identity
     token: bytes | None
     """What another node needs to join."""
@@ -79,6 +80,44 @@ class Ground:
         return known.difference(model.removed_nodes).union(*in_groups)
 
 
+def make_links(
+    config: NodeConfig,
+    member: Membership,
+    outside: Outside,
+    boot: int,
+    *,
+    is_recovering: bool = False,
+) -> tuple[Identity, Peers, bytes | None, Random]:
+    """Return who this node is, its links, the cluster's token, and a source of chance."""
+    credentials = provide_credentials(
+        config, member, now_ms=outside.wall_clock_ms(), random_bytes=outside.secret_bytes
+    )
+    rng = Random(int.from_bytes(outside.secret_bytes(8)))  # noqa: S311 - back-off and elections
+    identity = Identity(
+        cluster=member.cluster,
+        node=member.node,
+        name=member.name,
+        incarnation=member.incarnation,
+        boot=boot,
+        software=SOFTWARE,
+        newest_format=outside.newest_format,
+        restored=member.restored,
+        is_recovering=is_recovering,
+        instance=outside.secret_bytes(16),
+    )
+    peers = Peers(
+        identity,
+        credentials,
+        listen=config.peers.listen,
+        members=member.members,
+        rng=rng,
+        config=outside.links,
+        make_nonce=outside.secret_bytes,
+        sockets=outside.peer_sockets,
+    )
+    return identity, peers, credentials.token, rng
+
+
 def lay_ground(
     config: NodeConfig,
     member: Membership,
@@ -93,37 +132,17 @@ def lay_ground(
     held: takes what is to be closed at the end.
 
     Raises:
-        DamagedFolder: a snapshot cannot be used.
+        DamagedFolder: a snapshot or an entry cannot be used.
     """
-    credentials = provide_credentials(
-        config, member, now_ms=outside.wall_clock_ms(), random_bytes=outside.secret_bytes
-    )
-    rng = Random(int.from_bytes(outside.secret_bytes(8)))  # noqa: S311 - back-off and elections
-    identity = Identity(
-        cluster=member.cluster,
-        node=member.node,
-        name=member.name,
-        incarnation=member.incarnation,
-        boot=boot,
-        software=SOFTWARE,
-        newest_format=outside.newest_format,
-        restored=member.restored,
-        instance=outside.secret_bytes(16),
-    )
-    peers = Peers(
-        identity,
-        credentials,
-        listen=config.peers.listen,
-        members=member.members,
-        rng=rng,
-        config=outside.links,
-        make_nonce=outside.secret_bytes,
-        sockets=outside.peer_sockets,
-    )
+    identity, peers, token, rng = make_links(config, member, outside, boot)
     # With others, what they hear of is on this node's disk first.
     journal.gate.runs_ahead = member.members.keys() <= {member.node}
     peers.before_link(journal.stay_behind)
-    snapshots = Snapshots(disk, reserve_bytes=config.storage.reserve_bytes // 4)
+    snapshots = Snapshots(
+        disk,
+        reserve_bytes=config.storage.reserve_bytes // 4,
+        copied=(0,) if len(member.members) < 2 else (),
+    )
     held.callback(snapshots.close)
     aside = Aside(disk)
     catalog_machine = CatalogMachine()
@@ -151,7 +170,7 @@ def lay_ground(
                 outside.newest_format, partial(attrgetter("model.format"), catalog_machine)
             ),
         )
-    except (CorruptSnapshot, BadSnapshot) as error:
+    except (CorruptSnapshot, BadSnapshot, DamagedEntry) as error:
         raise DamagedFolder(error) from error
     # Who leads the catalog may have joined while this node was away; only from there it learns so.
     peers.take_unknown(
@@ -164,8 +183,9 @@ def lay_ground(
         outside=outside,
         disk=disk,
         journal=journal,
+        snapshots=snapshots,
         identity=identity,
-        token=credentials.token,
+        token=token,
         peers=peers,
         aside=aside,
         survival=survival,

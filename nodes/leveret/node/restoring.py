@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.storage import Disk, Journal, JournalConfig, RealDisk, Snapshots
+from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, RealDisk, Snapshots
+from leveret.storage.segments import segment_name
 from leveret.transport.security import sync_folder
 
 from .members.membership import MEMBER_FILE, read_membership
@@ -67,7 +68,7 @@ def restore(back_up: Path, folder: Path) -> Restored:
             disk.close()
         size_bytes = sum(one.stat().st_size for one in unfinished.rglob("*") if one.is_file())
         # A folder without the file that says whose it is belongs to nobody.
-        for one in sorted(unfinished.iterdir(), key=lambda one: one.name == MEMBER_FILE):
+        for one in sorted(unfinished.iterdir(), key=lambda one: one.name.startswith(MEMBER_FILE)):
             one.rename(folder / one.name)
         sync_folder(folder)
     finally:
@@ -84,6 +85,8 @@ async def _checked(disk: Disk, back_up: Path) -> Restored:
         )
     journal, snapshots = await Journal.open(disk, JournalConfig()), Snapshots(disk)
     try:
+        for number in sorted(journal.condemned):
+            raise CorruptJournal(segment_name(number), 0, "the journal file is damaged or missing")
         for log in journal.logs:
             snapshots.newest(log.number, log_first_index=log.first_index)
     finally:

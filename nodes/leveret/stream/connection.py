@@ -57,6 +57,7 @@ TURN_BYTES: Final = 256 * 1024
 """What a connection delivers before other actors have their turn."""
 READ_BYTES_MAX: Final = 512 * 1024
 """A connection reads at most this much at once. More wouldn't fit into the processor's cache."""
+REPAIR_WAIT_S: Final = 0.1
 UPDATE_WITHIN_S: Final = 60.0
 """How long a client may take to answer a consumer update. Its group waits meanwhile."""
 NEVER: Final = (SEQUENCE, 1 << 62)
@@ -399,6 +400,11 @@ class StreamConnection(OneChannelConnection[None]):
     def _resume(self) -> None:
         self._is_deferred = False
         self._look_soon()
+
+    def deliver_later(self) -> None:
+        if not self._will_look:
+            self._will_look = True
+            self.services.timers.after(REPAIR_WAIT_S, self.ref, Look())
 
     def _deliver(self) -> None:
         budget_bytes = 0 if self._held.parts else TURN_BYTES

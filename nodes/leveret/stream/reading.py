@@ -82,6 +82,10 @@ def read_chunk(
 ) -> tuple[StoredChunk, bytes | memoryview | None]:
     """Return the chunk that contains a live message, and its entries unless `wanted` skips them."""
     chunk = None if state.stream is None else state.stream.chunks.containing(sequence)
+    if chunk is None and not state.lives(sequence):
+        # An operator has given up damaged messages here.
+        missing = next(state.parts_from(sequence), (state.next,))[0] - sequence
+        return StoredChunk(sequence, missing, 0, -1, 0, 0, 0, 0, 0), None
     if chunk is None:
         return _converted(log, state, sequence, wanted)
     entry = log.read(chunk.log_entry, is_passing=chunk.size >= LARGE_CHUNK_BYTES)

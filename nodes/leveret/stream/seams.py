@@ -41,5 +41,8 @@ class Host(Protocol):
     def count_confirmed(self, messages: int) -> None:
         """Count messages for operators."""
 
+    def deliver_later(self) -> None:
+        """Try again soon, when a damaged entry may have been repaired."""
+
     def count_delivered(self, queue: Queue, messages: int) -> None:
         """Count messages for operators."""

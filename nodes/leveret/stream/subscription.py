@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.actors import is_slice_over
 from leveret.broker.queues.replicated import stream_commands
+from leveret.storage import DamagedEntry
 
 from . import codec, frames
 from .descriptions import SubscriptionSeen
@@ -90,7 +91,11 @@ class Subscription:
         committed = state.first_of_last_entry() - 1 if version == 2 else None
         messages = 0
         while self.credit > 0 and budget_bytes > 0 and position < state.next:
-            chunk, entries = read_chunk(self.shard, state, position, self._wanted)
+            try:
+                chunk, entries = read_chunk(self.shard, state, position, self._wanted)
+            except DamagedEntry:
+                self._host.deliver_later()
+                break
             position = chunk.first + chunk.messages
             budget_bytes -= chunk.size + CHUNK_COST_BYTES
             if not chunk.log_entry:

@@ -135,5 +135,8 @@ class _MemoryReadFile:
     def read(self, offset: int, size: int) -> bytes:
         return bytes(self._file[offset : offset + size])
 
+    def evict(self, offset: int, size: int) -> None:
+        """There is no cache."""
+
     def close(self) -> None:
         """Nothing is held."""

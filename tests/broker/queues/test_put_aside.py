@@ -10,8 +10,7 @@ from leveret.amqp import spec
 from leveret.amqp.events import Ack, ContentReceived, Event, MethodReceived
 from leveret.broker.queues.put_aside import AGAIN_S
 from leveret.broker.routing.router import Router
-from leveret.catalog.commands import RegisterNode
-from leveret.storage import CorruptJournal
+from leveret.storage import DamagedEntry
 from tests.broker.node_lab import Client, Lab, lab
 
 CRASHES = 4
@@ -164,41 +163,47 @@ async def test_an_exchange_goes_on_however_often_it_crashes_and_confirms_nothing
         assert [*[False] * 3 * CRASHES, True] == confirms(heard)
 
 
-def rot(node: Lab) -> None:
+def rot(node: Lab, *, is_lost: bool) -> None:
     """Let no entry of the shard be readable any more."""
 
     def entry(index: int, *, is_passing: bool) -> memoryview:
-        raise CorruptJournal("segment", index, "damaged")
+        raise DamagedEntry(1, index, is_lost=is_lost)
 
     node.shard_group.entry = entry  # type: ignore[method-assign]
 
 
-async def test_a_node_whose_disk_lost_messages_that_others_have_ends_to_fetch_them() -> None:
-    """Put aside here, the queue would be out of reach though two good copies are there."""
-    with pytest.raises(ExceptionGroup) as caught:
-        async with lab() as node:
-            await node.change(RegisterNode(2, "two", (), 1))
-            client = await node.connect()
-            client.says(1, spec.QueueDeclare(queue="q", durable=True))
-            client.publishes("q")
-            await client.hears()
-            rot(node)
-            client.says(1, spec.BasicGet(queue="q"))
-            await trio.sleep_forever()
+async def test_a_queue_waits_for_the_repair_of_a_message_and_takes_new_ones(
+    autojump_clock: MockClock,
+) -> None:
+    async with lab() as node:
+        client = await node.connect()
+        client.says(1, spec.QueueDeclare(queue="q", durable=True))
+        client.says(1, spec.ConfirmSelect())
+        client.publishes("q")
+        await client.hears()
+        rot(node, is_lost=False)
+        client.says(1, spec.BasicConsume(queue="q"))
+        await trio.sleep(20)
+        client.publishes("q")
+        heard = await client.hears()
+        assert ([True], []) == (confirms(heard), closings(heard))
 
-    assert caught.group_contains(CorruptJournal, match="offset 1: damaged")
+        del node.shard_group.entry
+        await trio.sleep(2)
+
+        assert 2 == sum(isinstance(one, ContentReceived) for one in await client.hears())
 
 
-async def test_a_single_node_goes_on_without_a_queue_that_its_disk_has_lost() -> None:
+async def test_a_consumer_of_a_lost_message_is_told_what_to_do() -> None:
     async with lab() as node:
         client = await node.connect()
         client.says(1, spec.QueueDeclare(queue="q", durable=True))
         client.publishes("q")
         await client.hears()
-        rot(node)
+        rot(node, is_lost=True)
         client.says(1, spec.BasicConsume(queue="q"))
 
         ((code, text),) = closings(await client.hears())
 
         assert code == 404
-        assert "offset 1: damaged" in text
+        assert "has damaged messages; run `leveret ctl repair`" in text

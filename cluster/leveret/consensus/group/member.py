@@ -52,6 +52,7 @@ from leveret.consensus.snapshots.installs import (
     Lender,
     SnapshotStore,
     begin_log_anew,
+    check_whole,
     finish_install,
 )
 from leveret.consensus.snapshots.retention import Retention
@@ -78,6 +79,7 @@ class Member:
 
     Raises:
         BadSnapshot: log and snapshot do not fit, or the snapshot is not ours.
+        DamagedEntry: an entry is damaged that it needs to start.
         MachineFailed: the machine raised while the log was replayed.
     """
 
@@ -187,10 +189,14 @@ class Member:
         self._load()
         # Only now, as storage demands: the machine's state is that of the log.
         log.live = machine.live_entries
+        # A gap in the journal leaves no trace of the old entries in it, but the state knows them.
+        missing = set(log.live()).difference(log.table.indexes, log.fetched)
+        log.mark_damaged(dict.fromkeys(sorted(missing)))
 
     def _load(self) -> None:
         """Compute the state from the newest snapshot, and from what is committed after it."""
         snapshot = self._snapshots.newest()
+        check_whole(self.log, snapshot)
         if snapshot is None:
             self._renew_engine(None, Configuration())
         else:

@@ -470,7 +470,10 @@ class Engine:
             if self.applied_index >= last:
                 return False
             start, stop = self.applied_index + 1, last + 1
-            for command, index, _ in log.entries(start, stop, bytes_max=SLICE_BYTES_MAX):
+            entries = log.entries(start, stop, bytes_max=SLICE_BYTES_MAX)
+            if not entries:
+                return False  # until the next one is repaired
+            for command, index, _ in entries:
                 if holds_configuration(command):
                     # Noted when it was appended, unless that was before this process.
                     self._configurations.add(index, configuration_in(command))

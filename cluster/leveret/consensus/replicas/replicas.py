@@ -39,6 +39,7 @@ from leveret.consensus.messages import (
     to_wire,
 )
 from leveret.consensus.raft.vouching import Vouching
+from leveret.consensus.repair.repairer import Repairer
 from leveret.consensus.replicas.disk_health import DiskHealth
 from leveret.consensus.replicas.leadership import Leadership
 from leveret.consensus.replicas.moving import Newcomers
@@ -91,7 +92,7 @@ class Replicas:
     boot: greater than at every earlier start of this node.
 
     Raises:
-        BadSnapshot, CorruptSnapshot: a group's state cannot be rebuilt from this disk.
+        BadSnapshot, CorruptSnapshot, DamagedEntry: a group's state cannot be rebuilt here.
         MachineFailed: a machine raised while its log was replayed.
     """
 
@@ -166,6 +167,7 @@ class Replicas:
             config=self._config,
         )
         self._saving = Saving(self.groups, stores)
+        self.repairer = Repairer(node, self.groups, journal, peers, self._saving.take)
         self._is_running = False
         # What goes to each node with the next tick.
         self._beats: dict[NodeId, list[tuple[object, ...]]] = {}
@@ -293,6 +295,7 @@ class Replicas:
             nursery.start_soon(self._tick)
             nursery.start_soon(self._saving.run, self._config.snapshot_check_s)
             nursery.start_soon(self._leadership.spread)
+            nursery.start_soon(self.repairer.run)
             task_status.started()
 
     def prefer(self, group: int, node: NodeId | None) -> None:

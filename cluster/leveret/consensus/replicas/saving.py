@@ -109,11 +109,13 @@ class Saving:
             if for_room:
                 group.member.shorten_log()
 
-    async def take(self, number: int) -> None:
-        """Take that of one group, due or not."""
+    async def take(self, number: int) -> bool:
+        """Take that of one group, due or not; return whether it was saved."""
         member = self._groups[number].member
         taken = member.take_snapshot()
         if taken is None or not await member.log.wait_committed():
-            return
-        if await self._stores[number].save(*taken):
+            return False
+        is_saved = await self._stores[number].save(*taken)
+        if is_saved:
             member.snapshot_saved(taken[0])
+        return is_saved

@@ -33,7 +33,7 @@ from leveret.consensus.messages import (
 from leveret.consensus.raft.engine import Engine, SnapshotMark
 from leveret.consensus.raft.guard import Durability
 from leveret.consensus.state.manifest import Manifest
-from leveret.storage import GroupLog, NoSuchEntry, Snapshot
+from leveret.storage import CorruptSnapshot, DamagedEntry, GroupLog, NoSuchEntry, Snapshot
 from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
@@ -359,6 +359,21 @@ def finish_install(group_log: GroupLog, snapshot: Snapshot) -> None:
         begin_log_anew(group_log, SnapshotMark(index, snapshot.term, snapshot.prev_term))
 
 
+def check_whole(group_log: GroupLog, snapshot: Snapshot | None) -> None:
+    """Make sure that a group can start: it needs all entries after the snapshot, and all terms.
+
+    Raises:
+        DamagedEntry: the log has to be recovered first (see `repair.recovery`).
+    """
+    covered = 0
+    if snapshot is not None:
+        covered = snapshot.index
+        group_log.learn_terms({covered - 1: snapshot.prev_term, covered: snapshot.term})
+    for index, term in group_log.damaged.items():
+        if index > covered or (term is None and index >= group_log.first_index):
+            raise DamagedEntry(group_log.number, index)
+
+
 def is_left_over(group_log: GroupLog, snapshot: Snapshot, left_at: int) -> bool:
     """Whether a snapshot is of a time before this node left the group, by entry `left_at`.
 
@@ -371,12 +386,14 @@ class Lender:
     """The sender's side: answers what receivers ask for.
 
     newest: returns the newest snapshot that is saved. It stays in memory while it is asked for.
+    on_damage: told the group's number if that snapshot is damaged.
     """
 
     def __init__(self, group_log: GroupLog, newest: Callable[[], Snapshot | None]) -> None:
         self._log = group_log
         self._newest = newest
         self._snapshot: Snapshot | None = None
+        self.on_damage: Callable[[int], None] = lambda _: None
         # The indexes of the snapshots that receivers have begun with, and until when they count.
         self._lent_s: dict[int, float] = {}
 
@@ -433,7 +450,11 @@ class Lender:
             or snapshot is None
             or snapshot.index <= self._log.first_index  # this log was replaced by a later one
         ):
-            snapshot = self._snapshot = self._newest()
+            try:
+                snapshot = self._snapshot = self._newest()
+            except CorruptSnapshot:
+                self.on_damage(self._log.number)
+                return None
         if snapshot is None:
             return None
         self._lent_s[snapshot.index] = now_s + LEND_S
@@ -443,7 +464,7 @@ class Lender:
         mark = snapshot.index, snapshot.term, snapshot.prev_term
         return StatePart(*mark, len(snapshot.state), offset, part)
 
-    def _entries(self, request: FetchEntries) -> EntriesPart:
+    def _entries(self, request: FetchEntries) -> EntriesPart | None:
         entries: list[tuple[int, int, bytes]] = []
         gone: list[int] = []
         size = 0
@@ -453,6 +474,10 @@ class Lender:
             except NoSuchEntry:
                 gone.append(index)
                 continue
+            except DamagedEntry:
+                if not (entries or gone):
+                    return None
+                break
             size += len(command)
             if entries and size > PART_BYTES_MAX:
                 break

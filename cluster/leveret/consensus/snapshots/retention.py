@@ -25,12 +25,13 @@ class Retention:
 
     index: the last entry that a saved snapshot covers; 0 without one.
     kept_from: where the log begins for members that lag behind.
+    state_bytes: the size of the last snapshot.
     """
 
     def __init__(self, config: GroupConfig) -> None:
         self._config = config
         self.index = self.kept_from = 0
-        self._state_bytes = 0
+        self.state_bytes = 0
         self.applied_bytes = 0
         """In all, until the last snapshot."""
         # Earlier snapshots, and what had been applied then.
@@ -43,12 +44,12 @@ class Retention:
         return (
             entries >= self._config.snapshot_entries
             or size_bytes >= self._config.snapshot_bytes
-            or (steps >= STEPS and self._state_bytes <= steps * STATE_BYTES)
+            or (steps >= STEPS and self.state_bytes <= steps * STATE_BYTES)
         )
 
     def taken(self, state_bytes: int, size_bytes: int) -> None:
         """Note a snapshot of so many bytes, and what was applied since the one before."""
-        self._state_bytes = state_bytes
+        self.state_bytes = state_bytes
         self.applied_bytes += size_bytes
 
     def saved(self, index: int) -> bool:
@@ -76,6 +77,6 @@ class Retention:
     def restored(self, index: int, first_index: int, state_bytes: int) -> None:
         """Begin anew with a snapshot, behind a log that begins at `first_index`."""
         self.index, self.kept_from = index, first_index
-        self._state_bytes = state_bytes
+        self.state_bytes = state_bytes
         self._earlier = deque([(first_index, self.applied_bytes)])
         self._bytes_at_index = self.applied_bytes

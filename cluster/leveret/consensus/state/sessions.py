@@ -92,6 +92,11 @@ class SessionTable:
         self._last[batch.node] = batch.boot, batch.sequence
         return True
 
+    def skip_to(self, batch: Batch) -> None:
+        """Take the batches before this one for applied, because they are lost."""
+        before = batch.boot, batch.sequence - 1
+        self._last[batch.node] = max(self.position(batch.node), before)
+
     def encode(self) -> bytes:
         """Return the table for a snapshot."""
         rows = [_SESSION.pack(node, *last) for node, last in sorted(self._last.items())]

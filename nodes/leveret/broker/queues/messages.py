@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from leveret.actors import Ref, Request
 from leveret.broker.publishing.run import PublishRun
 from leveret.broker.stream_arguments import SEQUENCE, Start
+from leveret.storage import DamagedEntry
 
 from .protocol import Got, QueueCounts, ToFollower, ToLeader
 
@@ -510,7 +511,11 @@ class AskAgain:
     """To the queue: a node that took no deliveries may take some now."""
 
 
-ForLead = Wake | GoOn | AskAgain | PublishRun
+class LeadAgain:
+    """To the queue: the damaged entry at which its leader stopped may have been repaired."""
+
+
+ForLead = DamagedEntry | Wake | GoOn | AskAgain | PublishRun
 """What comes to a queue's actor for its lead: that set an alarm, or sent a dead letter."""
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.actors import Actor, EndBatch, tell
 from leveret.broker.publishing.run import PublishRun
+from leveret.storage import DamagedEntry
 
 from . import protocol
 from .actions.action import LeadAction, NotLeading
@@ -48,6 +49,7 @@ from .messages import (
     Get,
     GiveBack,
     GoOn,
+    LeadAgain,
     PeerDown,
     PeerMessage,
     PeerUp,
@@ -99,6 +101,8 @@ QueueMessage = (
     | Wake
     | GoOn
     | AskAgain
+    | LeadAgain
+    | DamagedEntry
     | RecoveryTick
     | ReportOverdue
     | Deleted
@@ -106,6 +110,8 @@ QueueMessage = (
 )
 
 
+REPAIR_WAIT_S: Final = (0.05, 1.0)
+"""The first and the longest time for which a queue waits for the repair of an entry."""
 LETTERS_MAX: Final = 50
 """Dead letters that come home before others have a turn: each sends another one, in 100 µs."""
 
@@ -143,6 +149,8 @@ class QueueActor(Actor[QueueMessage]):
         self._own_hold = 0
         """The one that this instance put there."""
         self._letters = 0
+        self._stalls = 0
+        """How often the lead has met a damaged entry."""
         self._gone = False
         self._succession = Succession(log, desk, self._to_leader)
 
@@ -271,6 +279,10 @@ class QueueActor(Actor[QueueMessage]):
             case RoleChanged():
                 self._take_role()
                 self._front.attach_again()
+            case DamagedEntry():
+                self.handle_error(message)
+            case LeadAgain():
+                self._lead_again()
             case PeerUp():
                 self._has_announced = False
                 if self._recovery is not None:
@@ -325,6 +337,35 @@ class QueueActor(Actor[QueueMessage]):
             self._has_announced = self._desk.had_consumer
             for node in self._context.peers() if self._has_announced else ():
                 self._context.send(node, self.uid, protocol.Consumed())
+
+    def handle_error(self, error: Exception) -> bool:
+        """Give up a lead that can't read a message, and take a new one after the repair.
+
+        Publishers go on meanwhile, and requests wait as they do for a new leader.
+        """
+        if not isinstance(error, DamagedEntry) or self._lead is None:
+            return False
+        self._lead.reign = -1
+        self._set_recovery(None)
+        if error.is_lost:
+            reason = (
+                f"queue '{self._features.name}' in vhost '{self._features.vhost}' has damaged "
+                "messages; run `leveret ctl repair`"
+            )
+            self._front.dismiss(QueueFailed(reason))
+            for node in self._context.peers():
+                self._context.send(node, self.uid, protocol.Failed(reason))
+        self._stalls += 1
+        first_s, longest_s = REPAIR_WAIT_S
+        self._context.after(min(first_s * self._stalls, longest_s), self.ref, LeadAgain())
+        tell(self.ref, GoOn())  # for the flush that the error has ended
+        return True
+
+    def _lead_again(self) -> None:
+        if self._lead is not None and not self._lead.is_current:
+            self._early = []  # everybody asks again
+            self._take_role()
+            self._ask_all_again()
 
     def _hand_over(self, run: PublishRun) -> None:
         lead = self._leading()
@@ -384,6 +425,9 @@ class QueueActor(Actor[QueueMessage]):
         for run in incoming:
             # Whether it is in the log is not known, so it is not confirmed.
             run.answer(taken=0)
+        self._ask_all_again()
+
+    def _ask_all_again(self) -> None:
         tell(self.ref, GoOn())  # for what the lead has to do by itself
         if self._lead is not None:
             for node in self._context.peers():
@@ -548,7 +592,15 @@ class QueueActor(Actor[QueueMessage]):
             self._actions.append(action)
         elif lead is None:
             action.fail(NotLeading())
-        elif isinstance(lead, StreamLead):
+        else:
+            try:
+                self._carry_out(action, lead)
+            except DamagedEntry as error:
+                action.fail(NotLeading())
+                self.handle_error(error)
+
+    def _carry_out(self, action: LeadAction[Any], lead: Lead | StreamLead) -> None:
+        if isinstance(lead, StreamLead):
             try:
                 action.carry_out_on_stream(lead)
             except Unfinished as unfinished:

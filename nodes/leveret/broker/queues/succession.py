@@ -29,6 +29,8 @@ class Succession:
         self._log = log
         self._desk = desk
         self._to_leader = to_leader
+        self._ended_term = 0
+        """Of the lead that has ended here last. Its successor may have the same term."""
         self._words: list[protocol.ToLeader] = []
 
     def begin(self, lead: AnyLead) -> AnyLead:
@@ -36,7 +38,9 @@ class Succession:
         if isinstance(lead, Lead):
             if lead.term != self._desk.led_term:
                 lead.follows = lead.term - 1
-            self._desk.led_term = lead.term
+            elif lead.term == self._ended_term:
+                lead.follows = lead.term
+            self._desk.led_term, self._ended_term = lead.term, 0
         return lead
 
     def tell(self, former: Lead | StreamLead | None) -> None:
@@ -45,6 +49,7 @@ class Succession:
         former: what has just ended; None: nothing has.
         """
         if isinstance(former, Lead):
+            self._ended_term = former.term
             self._words = [
                 protocol.Unseen(former.term, former.dispatcher.unseen_from),
                 protocol.Served(sorted({node for node, _ in former.dispatcher.consumers})),

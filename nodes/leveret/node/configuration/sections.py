@@ -258,6 +258,16 @@ class StorageSection:
         " a policy or the argument `x-durability`.",
         choices=("synced", "written"),
     )
+    scrub_interval_s: float = SECONDS(
+        12 * 3600.0,
+        "This often, the node reads all its stored data to find and repair damage (a scrub).",
+        within=(1, 1e9),
+    )
+    scrub_bytes_per_s: int = SIZE(
+        32 * MIB,
+        "A scrub reads at most this many bytes per second.",
+        within=(64 * KIB, None),
+    )
     sync_method: str = TEXT(
         "auto",
         "This setting chooses how data is flushed to disk. `kernel` uses Linux's asynchronous I/O,"

@@ -43,7 +43,7 @@ async def give_space_back(
     is_low: whether this node's disk is.
 
     Raises:
-        CorruptJournal, SyncFailed: the disk lost something.
+        SyncFailed: the disk failed.
     """
     next_snapshots_s, appended, idle_rounds = 0.0, -1, 0
     while True:

@@ -13,13 +13,16 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
 import trio
+from xxhash import xxh3_64_hexdigest
 
 from leveret.node.configuration.sections import NodeConfig, PeersSection
 from leveret.node.configuration.units import parse_address
@@ -40,6 +43,8 @@ from leveret.transport.security import is_cluster_id
 log = logging.getLogger(__name__)
 
 MEMBER_FILE: Final = "member"
+COPY_FILE: Final = "member.copy"
+"""The same again, since no other node could repair it."""
 BOOT_FILE: Final = "boot"
 """The number of the last start."""
 CREDENTIALS_FOLDER: Final = "tls"
@@ -82,6 +87,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     """The file as it is on disk. While a join is under way `node` is 0 and `members` empty.
 
     is_copy: it is that of a back-up, with which no node was started yet.
+    checksum: of the file with this field empty; older versions write none.
     """
 
     cluster: str
@@ -94,6 +100,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     is_founding: bool = False
     restored: int = 0
     is_copy: bool = False
+    checksum: str = ""
 
 
 async def become_member(
@@ -131,6 +138,8 @@ async def become_member(
             member = dataclasses.replace(member, incarnation=began_ms, restored=began_ms)
         if member != kept:
             await _write(disk, _file(member))
+        else:
+            await _restore_both(disk, found)
         return member
     incarnation = found.incarnation if found is not None else max(now_ms, 1)
     if config.node.join is None:
@@ -169,11 +178,8 @@ def membership_in(folder: Path) -> Membership | None:
         CorruptJournal: the file is damaged.
         OSError: it cannot be read.
     """
-    try:
-        found = _decoded((folder / MEMBER_FILE).read_bytes())
-    except FileNotFoundError:
-        return None
-    return _membership(found) if found.node else None
+    found = _either(lambda name: (folder / name).read_bytes())
+    return _membership(found) if found is not None and found.node else None
 
 
 async def keep_members(
@@ -239,7 +245,7 @@ async def set_founding(disk: Disk, member: Membership, *, is_founding: bool) -> 
         SyncFailed: fatal.
     """
     changed = dataclasses.replace(member, is_founding=is_founding)
-    await _write(disk, _file(changed))
+    await _write(disk, _file(changed), is_copied=False)
     return changed
 
 
@@ -455,32 +461,66 @@ def _no_address(listen: Address) -> str:
 
 
 def _read(disk: Disk) -> _File | None:
+    return _either(partial(_content, disk))
+
+
+def _content(disk: Disk, name: str) -> bytes:
+    file = disk.read_file(name)
     try:
-        file = disk.read_file(MEMBER_FILE)
-    except FileNotFoundError:
-        return None
-    try:
-        data = file.read(0, 1 << 20)
+        return file.read(0, 1 << 20)
     finally:
         file.close()
-    return _decoded(data)
+
+
+def _either(read: Callable[[str], bytes]) -> _File | None:
+    """Return the file, or else its copy; None if there is neither."""
+    damage = None
+    for name in (MEMBER_FILE, COPY_FILE):
+        try:
+            return _decoded(read(name))
+        except FileNotFoundError:
+            continue
+        except (msgspec.DecodeError, ValueError) as error:
+            damage = damage or CorruptJournal(name, 0, str(error))
+    if damage is not None:
+        raise damage
+    return None
 
 
 def _decoded(data: bytes) -> _File:
-    try:
-        found = msgspec.json.decode(data, type=_File)
-        if found.node:
-            _membership(found)
-    except (msgspec.DecodeError, ValueError) as error:
-        raise CorruptJournal(MEMBER_FILE, 0, str(error)) from error
+    found = msgspec.json.decode(data, type=_File)
+    # By its bytes, so that it holds with fields that only a later version knows.
+    unsealed = data.rstrip().replace(found.checksum.encode(), b"")
+    if found.checksum and xxh3_64_hexdigest(unsealed) != found.checksum:
+        raise ValueError("its checksum is wrong")
+    if found.node:
+        _membership(found)
     return found
 
 
-async def _write(disk: Disk, file: _File) -> None:
+def _encoded(file: _File) -> bytes:
+    checksum = xxh3_64_hexdigest(msgspec.json.encode(msgspec.structs.replace(file, checksum="")))
+    return msgspec.json.encode(msgspec.structs.replace(file, checksum=checksum)) + b"\n"
+
+
+async def _write(disk: Disk, file: _File, *, is_copied: bool = True) -> None:
     try:
-        await disk.write_aside(MEMBER_FILE, [msgspec.json.encode(file) + b"\n"])
+        await disk.write_aside(MEMBER_FILE, [_encoded(file)])
     except OSError as error:  # full, most likely
         raise SyncFailed(f"{MEMBER_FILE}: {error.strerror}") from error
+    if is_copied:
+        await _restore_both(disk, file)
+
+
+async def _restore_both(disk: Disk, file: _File) -> None:
+    """Write the file and its copy where they differ from `file`, if the disk has room."""
+    data = _encoded(file)
+    for name in (MEMBER_FILE, COPY_FILE):
+        with suppress(FileNotFoundError):
+            if _content(disk, name) == data:
+                continue
+        with suppress(OSError):
+            await disk.write_aside(name, [data])
 
 
 def _file(member: Membership) -> _File:
@@ -506,5 +546,5 @@ def _membership(file: _File) -> Membership:
         "members": {NodeId(node): parse_address(at) for node, at in file.members.items()},
     }
     fields = msgspec.structs.asdict(file) | read
-    del fields["is_copy"]
+    del fields["is_copy"], fields["checksum"]
     return Membership(**fields)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from leveret.node.members.placing import Placing
     from leveret.node.tls import ClientCertificates
     from leveret.processors.here import Processors
-    from leveret.storage import Disk, Journal
+    from leveret.storage import Disk, Journal, Scrubber
     from leveret.transport import Identity, Peers
 
     from .admin import Admin
@@ -42,6 +42,7 @@ class NodeParts:
     """By trio's clock."""
     disk: Disk
     journal: Journal
+    scrubber: Scrubber
     alarms: Alarms
     aside: Aside
     peers: Peers

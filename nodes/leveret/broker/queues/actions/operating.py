@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.ranges import to_ranges
+from leveret.storage import DamagedEntry
 
 from .action import LeadAction, NotLeading
 
@@ -163,7 +164,11 @@ def hold(
     def done(reply: object) -> None:
         match reply:
             case ("held", int(number), int(before)) if lead.is_current:
-                held(number, before)
+                try:
+                    held(number, before)
+                except DamagedEntry as error:  # the Raft group calls this, and must not fail
+                    lead.fail(error)
+                    fail(NotLeading())
             case _:
                 lead.is_acting = False
                 fail(QueueGone() if reply == machine.GONE else NotLeading())

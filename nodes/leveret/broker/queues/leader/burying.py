@@ -21,6 +21,7 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.messages import ForLead
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import QueueContext, QueueLog, read_record
+from leveret.storage import DamagedEntry
 
 from .annotations import Annotations
 
@@ -132,14 +133,14 @@ class Burying:
             self._tried.add(sequence)
             self._dead.append((sequence, reason))
 
-    def _wait(self, sequence: int, reason: Reason) -> None:
+    def _wait(self, sequence: int, reason: Reason, *, is_refused: bool = True) -> None:
         body_bytes = self._state.trait("body", sequence)
         self._waiting.append((sequence, reason, body_bytes))
         self._waiting_bytes += body_bytes
         now_ms = self._log.now_ms()
         if self.again_ms is None:
             self.again_ms = now_ms + AGAIN_MS
-        if self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS:
+        if is_refused and (self._told_ms is None or now_ms - self._told_ms >= TELL_EVERY_MS):
             self._told_ms = now_ms
             log.warning(
                 "this queue cannot send its dead letters, so it keeps them for now. Check that "
@@ -172,7 +173,11 @@ class Burying:
                 self._wait(sequence, reason)
                 continue
             if name is not None:
-                stored = read_record(self._log, location)
+                try:
+                    stored = read_record(self._log, location)
+                except DamagedEntry:  # until it is repaired
+                    self._wait(sequence, reason, is_refused=False)
+                    continue
                 letter = DeadLetter(
                     self._state.uid,
                     sequence,

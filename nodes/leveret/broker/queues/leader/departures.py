@@ -8,6 +8,7 @@ from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import QueueLog, read_record
 from leveret.broker.tracing.archive import Kind
 from leveret.broker.tracing.recorder import Recorder
+from leveret.storage import DamagedEntry
 
 
 class Departure:
@@ -24,7 +25,10 @@ class Departure:
                 break
             location = state.locate(sequence)
             if location is not None:
-                record = read_record(log, location)
+                try:
+                    record = read_record(log, location)
+                except DamagedEntry:
+                    continue
                 if not self._records and not recorder.wants(state.uid, record):
                     break
                 self._records[sequence] = record

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import ForLead
     from leveret.broker.queues.replicated.state import Location
     from leveret.broker.queues.seams import Destination, QueueContext, QueueLog
+    from leveret.storage import DamagedEntry
 
     from .outlet import Answer, HandOn, Parcel
 
@@ -441,6 +442,10 @@ class Lead:
     def wake(self) -> None:
         """Have this lead look at what is ready now."""
         tell(self._ref, GoOn())
+
+    def fail(self, error: DamagedEntry) -> None:
+        """Have the queue's actor handle an error that happened outside of it."""
+        tell(self._ref, error)
 
     def record(self, location: Location) -> memoryview:
         """Return a stored message."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.broker.queues.seams import read_record
+from leveret.storage import DamagedEntry
 from leveret.transport import NodeId, Peers
 
 if TYPE_CHECKING:
@@ -71,7 +72,11 @@ class LastMessages:
                     records = await self._ask(shard, number, part)
                 else:
                     await trio.lowlevel.checkpoint()
-                    records = [_newest(shard, uid) for uid in part]
+                    try:
+                        records = [_newest(shard, uid) for uid in part]
+                    except DamagedEntry:
+                        await trio.sleep(AGAIN_S)
+                        continue
                 at += len(records)
                 pairs = zip(part, records, strict=False)
                 found |= {uid: record for uid, record in pairs if record is not None}
@@ -101,7 +106,10 @@ class LastMessages:
                 answer: list[bytes | None] = []
                 size = 0
                 for uid in uids:
-                    record = _newest(shard, uid)
+                    try:
+                        record = _newest(shard, uid)
+                    except DamagedEntry:
+                        return  # the other node asks again
                     answer.append(record)
                     size += len(record or b"")
                     if size > ANSWER_BYTES:
@@ -121,4 +129,9 @@ def _newest(shard: Shard, uid: int) -> bytes | None:
         return None
     location = state.locate(state.nth_live(state.live - 1))
     assert location is not None, "it lives"
-    return bytes(read_record(shard, location))
+    try:
+        return bytes(read_record(shard, location))
+    except DamagedEntry as error:
+        if error.is_lost:
+            return None
+        raise

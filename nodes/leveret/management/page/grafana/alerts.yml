@@ -39,6 +39,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reaches another node only through a third one"
           description: "`leveret ctl cluster status` names the nodes. Check the network between them."
+      - alert: LeveretDiskDamagesData
+        expr: leveret_storage_damaged_files_total > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data since its start"
+          description: The node repairs the data, but its disk may be failing.
+      - alert: LeveretMessagesLost
+        expr: leveret_storage_lost_records > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Some waiting messages are damaged on all nodes"
+          description: "`leveret ctl repair` shows them, and lets their queues go on."
       - alert: LeveretFewFileDescriptors
         expr: rabbitmq_process_open_fds / rabbitmq_process_max_fds > 0.8
         for: 5m

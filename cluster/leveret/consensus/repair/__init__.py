@@ -1,0 +1,1 @@
+"""Repair of damaged log entries and snapshots from the other replicas."""

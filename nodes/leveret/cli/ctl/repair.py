@@ -1,0 +1,181 @@
+"""`leveret ctl scrub` and `leveret ctl repair`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import click
+import trio
+from rich.progress import Progress
+
+from leveret.cli.ask import ask_node, ask_once
+from leveret.cli.ctl.tables import new_console
+from leveret.cli.ctl.target import node_options, print_json
+from leveret.cli.exits import DataUnusable, NodeUnreachable, NotDone
+from leveret.cli.figures import bytes_text
+from leveret.cli.find import find_node, is_running, stopped_node
+from leveret.cli.say import say
+from leveret.node.doors.cli import help_of
+from leveret.node.operations import repair as operations
+from leveret.node.operations.repair import Scrub, Scrubs
+from leveret.node.repair.losses import Losses
+from leveret.node.repair.offline import CannotRepair, repair_folder
+from leveret.node.visible import visible
+from leveret.storage import FolderInUse, RealDisk, StorageError
+
+POLL_INTERVAL_S: Final = 0.25
+REPAIRED_WITHIN_S: Final = 10.0
+"""How long `scrub` waits for a repair that makes no progress."""
+PREVIEWS_SHOWN: Final = 5
+
+
+@click.command(help=help_of(operations.scrub.help))
+@click.option("--status", is_flag=True, help="Only show the progress and the damage found so far.")
+@node_options
+def scrub(*, status: bool, data_dir: Path | None, node_name: str | None, as_json: bool) -> None:
+    """Start a scrub, and follow it to its end."""
+    folder = find_node(data_dir, node_name, is_any_member=True)
+    found = ask_once(folder, "scrub", Scrubs, start=not status)
+    if not status:
+        found = trio.run(partial(_follow, folder, found, is_quiet=as_json))
+    if as_json:
+        print_json(found)
+    else:
+        say("\n".join(map(_summary, found.nodes)))
+        for name in found.silent:
+            say(f"{name}: no answer; it is down, or runs an older version")
+    if any(node.lost for node in found.nodes):
+        raise NotDone("some messages are damaged on all nodes; run `leveret ctl repair`")
+
+
+async def _follow(folder: Path, found: Scrubs, *, is_quiet: bool) -> Scrubs:
+    with Progress(console=new_console(), transient=True, disable=is_quiet) as progress:
+        bars = {node.name: progress.add_task(node.name, total=None) for node in found.nodes}
+        changed_s = trio.current_time()
+        while any(node.is_running for node in found.nodes) or (
+            any(node.damaged > node.lost for node in found.nodes)
+            and trio.current_time() < changed_s + REPAIRED_WITHIN_S
+        ):
+            await trio.sleep(POLL_INTERVAL_S)
+            before, found = found, await ask_node(folder, "scrub", Scrubs, start=False)
+            if found != before:
+                changed_s = trio.current_time()
+            for node in found.nodes:
+                if node.name in bars:
+                    progress.update(
+                        bars[node.name], total=node.total_bytes, completed=node.done_bytes
+                    )
+    return found
+
+
+def _summary(node: Scrub) -> str:
+    if node.is_running:
+        progress = f"checked {bytes_text(node.done_bytes)} of {bytes_text(node.total_bytes)} so far"
+    elif node.passes:
+        progress = f"checked {bytes_text(node.total_bytes)}"
+    else:
+        progress = "checked everything when it started"
+    if not (node.damaged_files or node.repaired or node.damaged):
+        return f"{node.name}: {progress}; no damage"
+    return (
+        f"{node.name}: {progress}. Since its start, damaged journal files: {node.damaged_files};"
+        f" records repaired: {node.repaired}, not yet repaired: {node.damaged - node.lost},"
+        f" lost: {node.lost}"
+    )
+
+
+@click.command(help=help_of(operations.repair.help))
+@click.option("--yes", is_flag=True, help="Don't ask.")
+@click.option("--dry-run", is_flag=True, help="Only show what is lost.")
+@node_options
+def repair(
+    *, yes: bool, dry_run: bool, data_dir: Path | None, node_name: str | None, as_json: bool
+) -> None:
+    """Show the losses of a running or a stopped node, and ask."""
+    agreed: list[Losses] = []
+
+    def is_agreed(losses: Losses) -> bool:
+        if not as_json:
+            say(_described(losses))
+        if not dry_run and (yes or _confirm()):
+            agreed.append(losses)
+        return bool(agreed)
+
+    folder = _find(data_dir, node_name)
+    if is_running(folder):
+        losses = ask_once(folder, "repair", Losses)
+        if losses.messages and is_agreed(losses):
+            ask_once(folder, "repair", Losses, agreed=losses.entries)
+        next_step = "The queues continue without these messages."
+    else:
+        losses = _repair_stopped(folder, is_agreed)
+        next_step = "You can start the node now."
+    if as_json:
+        print_json(losses)
+    elif not (losses.messages or losses.notes):
+        say("Nothing is lost." if is_running(folder) else f"Nothing is lost. {next_step}")
+    elif agreed:
+        say(f"Done. {next_step}")
+    if (losses.messages or losses.notes) and not (agreed or dry_run):
+        raise NotDone("nothing was given up")
+
+
+def _confirm() -> bool:
+    try:
+        return click.confirm("Go on without this data?", err=True)
+    except click.Abort:
+        return False
+
+
+def _find(data_dir: Path | None, name: str | None) -> Path:
+    try:
+        return find_node(data_dir, name, is_any_member=True)
+    except NodeUnreachable:
+        if name is not None or (folder := stopped_node()) is None:
+            raise
+        return folder
+
+
+def _repair_stopped(folder: Path, is_agreed: Callable[[Losses], bool]) -> Losses:
+    if not (folder / "segments").is_dir():
+        raise DataUnusable(f"{folder} is not the data folder of a node; check --data-dir")
+    owner = folder.stat()
+    if os.geteuid() == 0 and owner.st_uid:  # or the node couldn't read the new files
+        os.setgid(owner.st_gid)
+        os.setuid(owner.st_uid)
+    try:
+        with closing(RealDisk(folder)) as disk:
+            return trio.run(partial(repair_folder, disk, is_agreed))
+    except FolderInUse:
+        raise NotDone(
+            f"the node of {folder} is still starting. If its log names this command, stop the "
+            "node first"
+        ) from None
+    except CannotRepair as error:
+        raise NotDone(str(error)) from None
+    except (StorageError, OSError) as error:
+        raise DataUnusable(
+            f"the data in {folder} cannot be repaired: {error}; restore a back-up"
+        ) from None
+
+
+def _described(losses: Losses) -> str:
+    lines = []
+    for lost in losses.messages:
+        numbers = ", ".join(f"{a} to {b}" if a < b else str(a) for a, b in lost.ranges)
+        lines.append(
+            f"Queue {lost.queue!r} in {lost.vhost!r}: {lost.count} waiting messages are lost "
+            f"(numbers {numbers})."
+        )
+        lines += [
+            visible(f"  {one.number}  {one.routing_key}  {one.body_start}")
+            for one in lost.previews[:PREVIEWS_SHOWN]
+        ]
+        if len(lost.previews) > PREVIEWS_SHOWN:
+            lines.append("  … --json shows more of them")
+    return "\n".join([*lines, *losses.notes])

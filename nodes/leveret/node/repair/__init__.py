@@ -1,0 +1,1 @@
+"""What a node does about damage in its data folder."""

@@ -1,0 +1,48 @@
+"""`leveret ctl repair` for a node that doesn't run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from leveret.node.members.membership import read_membership
+from leveret.storage import Disk, JournalConfig, StorageError
+
+from .folder import STUCK_FILE, attempt_alone, opened
+from .losses import Losses
+
+SEGMENT_BYTES = 1 << 20
+
+
+class CannotRepair(Exception):
+    """The text says why, and what to do."""
+
+
+async def repair_folder(disk: Disk, is_agreed: Callable[[Losses], bool]) -> Losses:
+    """Find out what is lost, and give it up if that is agreed. Return it in any case.
+
+    Raises:
+        CannotRepair: nothing was changed.
+        StorageError, OSError: the folder can't be used.
+    """
+    member = read_membership(disk)
+    if member is None:
+        raise CannotRepair("this is not the data folder of a node")
+    is_stuck = STUCK_FILE.removeprefix("segments/") in disk.list("segments")
+    if len(member.members) > 1 and not is_stuck:
+        raise CannotRepair(
+            "this node is stopped, and the other nodes of its cluster may have whole copies of its "
+            "data. Start the node: it repairs itself, or its log says what to do"
+        )
+    config = JournalConfig(segment_bytes=SEGMENT_BYTES)
+    try:
+        async with opened(disk, member, config, groups=1) as folder:
+            await attempt_alone(folder)
+            losses = await folder.salvage.plan()
+            if not (losses.notes or losses.messages) or is_agreed(losses):
+                await folder.salvage.commit()
+                with suppress(FileNotFoundError):
+                    disk.remove(STUCK_FILE)
+    except* (StorageError, OSError) as errors:
+        raise errors.exceptions[0] from None
+    return losses

@@ -1,0 +1,425 @@
+"""Whole nodes whose files are damaged: a message survives as long as one replica of it is whole."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from random import Random
+
+import pytest
+import trio
+
+from chaos.simulation.client import Client, Gone, Refused
+from chaos.simulation.mutations import mutated
+from chaos.simulation.world import AMQP_PORT, World, run, until
+from leveret.amqp import Ack, ContentReceived, spec
+from leveret.node.operations.repair import repair, scrub
+from leveret.node.repair.losses import Losses
+from leveret.node.repair.offline import CannotRepair, repair_folder
+from leveret.storage.cache import CommandCache
+from leveret.storage.segments import list_segments, segment_name
+from leveret.transport import NodeId
+
+COUNT = 150
+ALL = list(range(COUNT))
+A, B, C = map(NodeId, (1, 2, 3))
+Harm = Callable[[World, NodeId, int], None]
+"""Damages a node's files where a message is."""
+
+
+def body(number: int) -> bytes:
+    return b"<<%04d>>" % number + b"." * 1500
+
+
+def place(world: World, node: NodeId, text: bytes) -> tuple[str, int]:
+    disk = world.hosts[node].disk
+    world.hosts[node].has_bad_disk = True
+    for name in map(segment_name, reversed(list_segments(disk))):
+        if (at := disk.content(name).find(text)) >= 0:
+            return name, at
+    raise AssertionError(f"node {node} has no {text[:20]!r}")
+
+
+def flip(world: World, node: NodeId, number: int) -> None:
+    name, at = place(world, node, body(number))
+    world.hosts[node].disk.rot(name=name, offset=at + 500)
+
+
+def garble(world: World, node: NodeId, number: int) -> None:
+    name, at = place(world, node, body(number))
+    world.hosts[node].disk.overwrite(name, at + 500, b"garbled")
+
+
+def zero(world: World, node: NodeId, number: int) -> None:
+    name, at = place(world, node, body(number))
+    world.hosts[node].disk.overwrite(name, at - 1000, bytes(4096))
+
+
+def cut(world: World, node: NodeId, number: int) -> None:
+    world.hosts[node].disk.cut(*place(world, node, body(number)))
+
+
+def garble_snapshots(world: World, node: NodeId, _: int) -> None:
+    disk = world.hosts[node].disk
+    world.hosts[node].has_bad_disk = True
+    names = [name for name in disk.list("snapshots") if name.endswith(".state")]
+    assert names
+    for name in names:
+        disk.overwrite(f"snapshots/{name}", 60, b"garbled")
+
+
+async def connected(world: World, node: NodeId) -> Client:
+    client = Client(world.hosts[node].address, AMQP_PORT)
+    await client.open(within_s=10)
+    return client
+
+
+async def publish(world: World, node: NodeId, numbers: range) -> None:
+    client = await connected(world, node)
+    await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
+    await client.call(spec.QueueDeclare(queue="q", durable=True), spec.QueueDeclareOk)
+    for number in numbers:
+        await client.publish("", "q", body(number))
+        assert isinstance(await client.next(within_s=10), Ack)
+    await client.close()
+
+
+async def filled(world: World, count: int = COUNT) -> None:
+    world.share_one_log()
+    world.start()
+    assert await until(lambda: world.are_serving, within_s=30)
+    await publish(world, A, range(count))
+    await trio.sleep(7)
+
+
+async def filled_after_a_snapshot(world: World) -> None:
+    """Have the last ten messages in the part of the log that a start has to apply."""
+    await filled(world, COUNT - 10)
+    for node in world.nodes:
+        await world.replicas(node).save_snapshots()
+    await publish(world, A, range(COUNT - 10, COUNT))
+    await trio.sleep(7)
+
+
+async def consume(world: World, node: NodeId, *, at_most: int = 10_000) -> list[int]:
+    """Acknowledge messages until none comes, and return their numbers."""
+    client, found = await connected(world, node), []
+    await client.call(spec.BasicQos(prefetch_count=10), spec.BasicQosOk)
+    await client.tell(spec.BasicConsume(queue="q"))
+    while len(found) < at_most and (event := await client.next(within_s=4)) is not None:
+        if isinstance(event, ContentReceived):
+            found.append(int(event.body[2:6]))
+            assert body(found[-1]) == event.body
+            await client.tell(spec.BasicAck(delivery_tag=event.method.delivery_tag))
+    await client.close()
+    return found
+
+
+async def stop(world: World, *nodes: NodeId, is_orderly: bool = False) -> None:
+    for node in nodes:
+        world.hold_down(node)
+        (world.end_in_order if is_orderly else world.kill)(node)
+    assert await until(lambda: not any(map(world.replicas, nodes)), within_s=20)
+
+
+async def start(world: World, *nodes: NodeId, within_s: float = 10) -> bool:
+    for node in nodes:
+        world.let_up(node)
+    processes = [world.hosts[node] for node in nodes]
+    return await until(lambda: all(h.process.is_serving for h in processes), within_s=within_s)
+
+
+def forget_caches(world: World) -> None:
+    for node in world.nodes:
+        world.replicas(node).journal.cache = CommandCache(1 << 18)
+
+
+def play(main: Callable[[World], Awaitable[None]], *, nodes: int = 3) -> None:
+    async def checked(world: World) -> None:
+        await main(world)
+        assert [] == world.failures + world.ledger.problems
+
+    run(
+        1,
+        checked,
+        nodes=nodes,
+        snapshot_entries=60,
+    )
+
+
+async def ask(world: World, question, **arguments):
+    return await world.hosts[A].process.admin.ask(A, question, within_s=10, **arguments)
+
+
+async def is_whole_again(world: World) -> bool:
+    def is_whole() -> bool:
+        found = [world.replicas(node) for node in world.nodes]
+        return not any(one.journal.condemned or one.repairer.damaged for one in found)
+
+    return await until(is_whole, within_s=30)
+
+
+@pytest.mark.parametrize("harm", [flip, garble, zero])
+def test_nodes_that_are_all_damaged_repair_each_other(harm: Harm) -> None:
+    async def main(world: World) -> None:
+        await filled_after_a_snapshot(world)
+        await stop(world, A, B, C)
+        for node in world.nodes:
+            harm(world, node, 40 * node)
+            harm(world, node, 137 + 4 * node - (harm is zero))
+
+        assert await start(world, A, B, C)
+        assert await is_whole_again(world)
+        assert ALL == await consume(world, B)
+        assert 0 == world.exits
+
+    play(main)
+
+
+@pytest.mark.parametrize("harm", [cut, garble_snapshots])
+@pytest.mark.parametrize("is_orderly", [False, True])
+def test_one_whole_replica_is_enough(harm: Harm, is_orderly: bool) -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        await stop(world, A, B, C, is_orderly=is_orderly)
+        harm(world, A, 20)
+        harm(world, B, 140)
+
+        assert await start(world, A, B, C)
+        assert await is_whole_again(world)
+        await stop(world, C)
+        assert ALL == await consume(world, A)
+
+    play(main)
+
+
+async def after_a_truncated_and_a_lagging_node_met(world: World) -> list[int]:
+    """Only A and C have the last messages. Then C is away, and A loses them."""
+    await filled(world)
+    await stop(world, B)
+    await publish(world, A, range(COUNT, COUNT + 5))
+    await trio.sleep(2)
+    await stop(world, A, C)
+    cut(world, A, COUNT)
+    await start(world, A, B, within_s=5)
+    await start(world, C)
+    await until(lambda: world.are_serving, within_s=10)
+    return await consume(world, B)
+
+
+def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> None:
+    assert [*range(COUNT + 5)] == run(1, after_a_truncated_and_a_lagging_node_met)[0]
+
+    with mutated("incomplete-journal-votes"):
+        assert ALL == run(1, after_a_truncated_and_a_lagging_node_met)[0]
+
+
+async def after_the_only_whole_copy_was_away(world: World) -> list[int]:
+    """As above, but A's damage is in its last entry, which it doesn't know to be committed."""
+    await filled(world)
+    leader = world.leader(1)
+    damaged, lagging = (node for node in world.nodes if node != leader)
+    await stop(world, lagging)
+    await publish(world, leader, range(COUNT, COUNT + 2))
+    await stop(world, leader, damaged)
+    garble(world, damaged, COUNT + 1)
+    await start(world, damaged, lagging, within_s=5)
+    await start(world, leader)
+    await until(lambda: world.are_serving, within_s=10)
+    return await consume(world, lagging)
+
+
+def test_a_damaged_last_entry_is_not_taken_for_a_torn_write() -> None:
+    assert [*ALL, COUNT, COUNT + 1] == run(
+        1,
+        after_the_only_whole_copy_was_away,
+    )[0]
+
+    with mutated("damage-taken-for-torn"):
+        assert [*ALL, COUNT] == run(
+            1,
+            after_the_only_whole_copy_was_away,
+        )[0]
+
+
+def test_consumers_of_a_running_cluster_notice_no_damage() -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        for node in world.nodes:
+            for number in range(node, COUNT, 30):
+                garble(world, node, number)
+        forget_caches(world)
+
+        assert ALL == await consume(world, world.nodes[world.leader(1) % 3])
+        assert [1, 1, 1] == [host.lives for host in world.hosts.values()]
+
+    play(main)
+
+
+def test_a_scrub_repairs_damage_before_the_other_copies_are_gone() -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        for node in world.nodes:  # in turn, each message loses each of its copies
+            zero(world, node, 70)
+            garble(world, node, 149)
+            garble_snapshots(world, node, 0)
+            forget_caches(world)
+            await ask(world, scrub, start=True)
+            await trio.sleep(2)
+            assert await is_whole_again(world)
+
+        found = await ask(world, scrub, start=False)
+        assert [(3, 0, True)] * 3 == [(n.passes, n.lost, n.repaired >= 4) for n in found.nodes]
+        await stop(world, A, B, C)
+        assert await start(world, A, B, C)
+        assert ALL == await consume(world, C)
+
+    play(main)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_an_operator_sees_what_no_node_has_whole_and_goes_on_without_it(nodes: int) -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        for node in world.nodes:
+            garble(world, node, 0)
+        forget_caches(world)
+        with pytest.raises((Refused, Gone), match="leveret ctl repair"):
+            await (await connected(world, A)).call(spec.BasicGet(queue="q"), spec.BasicGetOk)
+        await publish(world, A, range(COUNT, COUNT + 1))
+
+        losses = await ask(world, repair)
+        [lost] = losses.messages
+        assert ("q", 1, [(1, 1)]) == (lost.queue, lost.count, list(map(tuple, lost.ranges)))
+        assert lost.previews[0].body_start.startswith("<<0000>>")
+        await ask(world, repair, agreed=losses.entries)
+
+        assert [*ALL[1:], COUNT] == await consume(world, A)
+        assert await is_whole_again(world)
+
+    play(main, nodes=nodes)
+
+
+@pytest.mark.parametrize("is_orderly", [False, True])
+@pytest.mark.parametrize("harm", [flip, garble])
+def test_a_single_node_starts_if_nobody_needs_what_is_damaged(harm: Harm, is_orderly: bool) -> None:
+    async def main(world: World) -> None:
+        await filled_after_a_snapshot(world)
+        assert ALL[:145] == await consume(world, A, at_most=145)
+        await trio.sleep(2)
+        await stop(world, A, is_orderly=is_orderly)
+        harm(world, A, 142)
+        flip(world, A, 147)  # which it can correct
+
+        assert await start(world, A)
+        assert ALL[145:] == await consume(world, A)
+        assert 0 == world.exits
+
+    play(main, nodes=1)
+
+
+async def give_up(world: World, node: NodeId) -> Losses:
+    """Have an operator look at a node that doesn't start, say no, and then say yes."""
+    assert not await start(world, node, within_s=15)
+    await stop(world, node)
+    host = world.hosts[node]
+    shown = await repair_folder(host.disk, lambda _: False)
+    host.disk = host.disk.crash()
+    assert shown == await repair_folder(host.disk, lambda _: True)
+    host.disk = host.disk.power_loss()
+    return shown
+
+
+@pytest.mark.parametrize(
+    ("harm", "lost", "note"),
+    [
+        (garble, [145], ""),
+        (zero, [144, 145, 146], "can't be read at all"),
+        (cut, ALL[145:], "The end of the journal"),
+    ],
+)
+def test_a_single_node_that_cannot_start_goes_on_with_everything_else(
+    harm: Harm, lost: list[int], note: str
+) -> None:
+    async def main(world: World) -> None:
+        await filled_after_a_snapshot(world)
+        await stop(world, A)
+        harm(world, A, 145)
+        world.ledger.may_lose = True
+
+        shown = await give_up(world, A)
+
+        assert note in "".join(shown.notes)
+        assert note or ([(146, 146)], []) == (shown.messages[0].ranges, shown.notes)
+        assert await start(world, A)
+        assert [number for number in ALL if number not in lost] == await consume(world, A)
+        await stop(world, A)
+        assert await start(world, A)
+
+    play(main, nodes=1)
+
+
+def test_a_single_node_rebuilds_its_queues_without_their_snapshots() -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        await stop(world, A, is_orderly=True)
+        garble_snapshots(world, A, 0)
+        if not await start(world, A):
+            await stop(world, A)
+            await give_up(world, A)
+            assert await start(world, A)
+
+        assert ALL == await consume(world, A)
+
+    play(main, nodes=1)
+
+
+def test_a_cluster_that_has_lost_an_entry_everywhere_goes_on_after_one_command() -> None:
+    async def main(world: World) -> None:
+        await filled_after_a_snapshot(world)
+        await stop(world, A, B, C)
+        for node in world.nodes:
+            garble(world, node, 145)
+        with pytest.raises(CannotRepair, match="Start the node"):
+            await repair_folder(world.hosts[A].disk, lambda _: True)
+        await start(world, B, C, within_s=0)
+
+        shown = await give_up(world, A)
+
+        assert [[(146, 146)]] == [lost.ranges for lost in shown.messages]
+        await start(world, A)
+        assert await until(lambda: world.are_serving, within_s=20)
+        assert [*ALL[:145], *ALL[146:]] == await consume(world, C)
+
+    play(main)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_folders_that_belonged_to_a_cluster_never_found_a_new_one(nodes: int) -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        await stop(world, *world.nodes)
+        for host in world.hosts.values():
+            host.has_bad_disk = True
+            for folder in ("segments", "snapshots"):
+                for name in host.disk.list(folder):
+                    host.disk.lose(f"{folder}/{name}")
+
+        await start(world, *world.nodes, within_s=30)
+
+        assert not any(host.process.is_serving for host in world.hosts.values())
+
+    play(main, nodes=nodes)
+
+
+@pytest.mark.parametrize("name", ["member", "member.copy", "boot", "segments/end"])
+def test_small_files_may_be_damaged_too(name: str) -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        for seed in range(5):
+            await stop(world, A)
+            disk = world.hosts[A].disk
+            disk.rot(name=name, offset=Random(seed).randrange(len(disk.content(name))))
+            assert await start(world, A)
+        assert ALL == await consume(world, A)
+
+    play(main, nodes=1)
