@@ -123,6 +123,8 @@ class Attacker:
                 with suppress(trio.BrokenResourceError):
                     async for _ in stream:
                         self._active_s = trio.current_time()
+                        if step.port == "http":
+                            break  # the work is done when the answer begins
                 nursery.cancel_scope.cancel()
 
 

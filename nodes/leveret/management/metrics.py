@@ -332,6 +332,8 @@ def _of_node(call: Call, node: NodeDescribed) -> Iterator[Metric]:
         place = f"rabbitmq_global_messages_{name}"
         yield _family(CounterMetricFamily, place, about, [(protocol, value)], PROTOCOL)
     # What is told to no other node.
+    about = "Steps that held up the event loop for over 100 ms"
+    yield _family(CounterMetricFamily, "leveret_event_loop_stalls", about, [((), counters.stalls)])
     yield from _of_damage(scrub_status(call.parts))
     for name, value, about in (
         ("publishers", counters.publishers, "Channels that have published"),
