@@ -151,7 +151,7 @@ class Properties:
     `timestamp` is in seconds since 1970, `expiration` a decimal string in milliseconds.
     Reading an attribute of a view may raise AmqpError 502 if the header is malformed.
 
-    Example:
+    Examples:
         >>> Properties(content_type="text/plain", headers={"hare": 1}).headers
         {'hare': 1}
     """
@@ -260,7 +260,7 @@ class Properties:
     def copy(self) -> Properties:
         """The same properties, to be changed.
 
-        Example:
+        Examples:
             >>> copy = Properties.decode(Properties(type="t").encode(0)).copy()
             >>> copy.reply_to = "answers"
             >>> copy

@@ -37,7 +37,7 @@ _PASS_PHRASE: Final = re.compile(r"(?<=[?&]password=)[^&#]*")
 class Address(NamedTuple):
     """Host and port of one broker.
 
-    Example:
+    Examples:
         >>> str(Address("::1", 5672))
         '[::1]:5672'
     """
@@ -58,7 +58,7 @@ class Address(NamedTuple):
 class Target:
     """Where to connect to and as whom: what a URL says.
 
-    Example:
+    Examples:
         >>> target = parse_url("amqp://ann:pw@a,b:5673/hares")
         >>> [str(address) for address in target.addresses], target.login.vhost
         (['a:5672', 'b:5673'], 'hares')
@@ -76,7 +76,7 @@ class Target:
 def split(url: str) -> SplitResult:
     """The parts of a URL that may have several hosts.
 
-    Example:
+    Examples:
         >>> split("amqp://ann@[::1],[::2]:5673/hares?heartbeat=30").netloc
         'ann@[::1],[::2]:5673'
     """
@@ -97,7 +97,7 @@ def parse_url(
     Raises:
         InvalidUrl: it is malformed.
 
-    Example:
+    Examples:
         >>> parse_url("http://localhost")
         Traceback (most recent call last):
         leveret.client.errors.InvalidUrl: the URL begins with 'http', ...
@@ -127,7 +127,7 @@ def without_password(url: str, mask: str = "") -> str:
     All that may belong to the password is hidden; that is too much if the URL has an `@` after its
     host.
 
-    Example:
+    Examples:
         >>> without_password("amqp://ann:pa/s?w@rd@a:5673/hares")
         'amqp://ann@a:5673/hares'
         >>> without_password("amqps://ann:pw@a/?password=phrase&keyfile=a.pem", "***")
@@ -179,7 +179,7 @@ def _parsed(url: str, tls: ssl.SSLContext | None, name: str) -> Target:
 def announced(urls: object, *, is_secure: bool) -> tuple[Address, ...]:
     """The addresses in the broker's `cluster_addresses` that can be connected to from here.
 
-    Example:
+    Examples:
         >>> [str(a) for a in announced(["amqp://10.0.0.2:5672", "amqp://0.0.0.0:1"],
         ...     is_secure=False)]
         ['10.0.0.2:5672']
@@ -200,7 +200,7 @@ def announced(urls: object, *, is_secure: bool) -> tuple[Address, ...]:
 def merged(groups: Iterable[Iterable[Address]]) -> tuple[Address, ...]:
     """All addresses in order, each once.
 
-    Example:
+    Examples:
         >>> len(merged([[Address("a", 1)], [Address("b", 1), Address("a", 1)]]))
         2
     """

@@ -33,7 +33,7 @@ def log_loss(address: Address, error: ClientError) -> None:
 class Backoff:
     """Delays that double from `first_s` to `last_s`; each is drawn from its upper half.
 
-    Example:
+    Examples:
         >>> from random import Random
         >>> backoff = Backoff(Random(1), first_s=1, last_s=8)
         >>> delays = [backoff.next() for _ in range(5)]
@@ -64,7 +64,7 @@ class Attempts:
     a loss, there are rounds until `give_up_after_s` seconds have passed. A broker that ends every
     conversation as soon as it has begun is not asked again without a pause either.
 
-    Example:
+    Examples:
         >>> from random import Random
         >>> from leveret.client.address import parse_url
         >>> from leveret.client.errors import ConnectionLost

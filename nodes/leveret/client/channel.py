@@ -37,7 +37,7 @@ from .waiting import wait_for
 class Channel(Declarations):
     """A channel; make it with `Connection.channel`, and enter it with `async with`.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection, connection.channel() as channel:
         ...         await channel.declare_queue("hello")
@@ -83,11 +83,12 @@ class Channel(Declarations):
         await self.close()
 
     async def close(self) -> None:
-        """Close the channel: its consumers end, what they hold returns to the queues.
+        """Close the channel, cancel its consumers, and requeue their unacknowledged messages.
 
-        Done by itself at the end of `async with`. Shielded, for `CLOSE_WITHIN_S` at most.
+        `async with` calls this for you. It is shielded from cancellation for up to
+        `CLOSE_WITHIN_S`.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.close()
@@ -116,22 +117,29 @@ class Channel(Declarations):
         properties: Properties | None = None,
         mandatory: bool = False,
     ) -> None:
-        """Publish a message, and wait until the broker has it (unless without confirms).
+        """Publish a message, and wait for its confirm if the channel has confirms.
 
-        The exchange without a name hands it to the queue that the routing key names. Without
-        `properties` it is persistent. Waits while the broker blocks publishers. If cancelled,
-        the message may be published or not; it is not sent again.
+        - `body`: the message's bytes.
+        - `routing_key`: what the exchange routes by. With the default exchange, it is the name of
+          the queue.
+        - `exchange`: the exchange's name, or "" for the default exchange.
+        - `properties`: headers, content type and so on. Without them, the message is persistent.
+        - `mandatory`: raise `Unroutable` if no queue gets the message.
 
-        mandatory: it must fit a queue.
+        The call waits while the broker blocks publishers. If it is cancelled or times out, the
+        message may have been published, and isn't sent again.
 
         Raises:
-            Unroutable: it is mandatory and fits no queue.
-            PublishRefused: the broker does not take it now, most often for a full queue.
-            MessageTooLarge: the broker takes no message of this size.
-            NotFound: there is no such exchange. AccessRefused: it is not to be written to.
-            ChannelClosed, ConnectionClosed: there is nobody to publish to.
+            Unroutable: the message is mandatory, and matches no queue.
+            PublishRefused: the broker refused the message, usually because a queue is full.
+            MessageTooLarge: the body exceeds the broker's limit.
+            NotFound: the exchange doesn't exist.
+            AccessRefused: the user may not write to the exchange.
+            ChannelClosed: the channel is closed.
+            ConnectionClosed: the connection is closed.
+            TimedOut: the broker didn't answer in time (only in the blocking client).
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         try:
@@ -177,14 +185,14 @@ class Channel(Declarations):
     def publish_now(
         self, body: bytes, routing_key: str, *, exchange: str = "", properties: Properties
     ) -> bool:
-        """Publish a short message past all that waits to be sent, from any thread.
+        """Publish a short message at once, ahead of waiting data. Any thread may call this.
 
-        Returns False if it cannot leave at once: with TLS, or while other messages are being sent.
+        Returns False if that isn't possible: with TLS, or while other messages are being sent.
 
         Raises:
             Misuse: the channel has confirms.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -208,15 +216,16 @@ class Channel(Declarations):
     async def publish_all(
         self, messages: Iterable[tuple[str, str, Properties, bytes, bool]]
     ) -> list[ClientError | None]:
-        """Publish different messages in their order, and wait for all their confirms together.
+        """Publish several messages in order, and wait for all their confirms.
 
-        messages: each as exchange, routing key, properties, body, and whether it is mandatory.
-        Returns for each what `publish` would raise, or None.
+        Each message is a tuple of exchange, routing key, properties, body and the flag `mandatory`.
+        The result has an item for each: None, or the error that `publish` would raise.
 
         Raises:
-            Misuse: the channel has no confirms. ClientError: the channel takes none of them.
+            Misuse: the channel has no confirms.
+            ClientError: the channel can't publish at all.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -270,19 +279,19 @@ class Channel(Declarations):
         window: int = 100,
         on_settled: Callable[[bytes, Exception | None], None] | None = None,
     ) -> Publisher:
-        """Something that publishes many messages, `window` of them before their confirms.
+        """Return a `Publisher`, which sends many messages without waiting for each confirm.
 
-        Much faster than one `publish` after the other. Enter it with `async with`, whose end
-        waits for all confirms. The arguments hold for all messages that do not bring their own.
+        This is much faster than `publish` in a loop. Use it with `async with`, which waits for all
+        confirms at its end. The arguments of `publish` are the defaults for its messages.
 
-        on_settled: called with the body of each message when its confirm comes, or with the
-            error that `publish` would raise; then `send` and `flush` do not raise it. It must
-            not raise or wait.
+        - `window`: how many messages may be unconfirmed at a time.
+        - `on_settled`: called with each message's body, and with None or the error that `publish`
+          would raise. `send` and `flush` then don't raise these errors. It must not raise or block.
 
         Raises:
             Misuse: the channel has no confirms.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_queue("many")
@@ -324,24 +333,27 @@ class Channel(Declarations):
         arguments: Mapping[str, Value] | None = None,
         tag: str = "",
     ) -> Deliveries:
-        """The messages of a queue, for `async for`; begins with the first turn.
+        """Return the messages of a queue, for `async for`. The consumer starts with the loop.
 
-        With `async with` around it the consumer ends at the end of the block, and what it was
-        given and the program did not take returns to the queue. Without, it ends with the loop,
-        a cancellation, or the channel.
+        It is cancelled when the loop ends or, if you use `async with`, when that block ends.
+        Prefetched messages then return to the queue.
 
-        prefetch: how many messages the broker may send ahead of the acknowledgements, 0 for any
-            number. no_ack: a message is done with when it is sent. exclusive: nobody else may
-            consume. priority: those with a higher one are served first. offset: of a stream: where
-            to begin ("first", "last", "next", a number, a time, or a span like "1h"); after a loss
-            of the connection it goes on behind what the program took.
+        - `prefetch`: how many messages may be unacknowledged, or 0 for no limit.
+        - `no_ack`: the broker deletes each message as soon as it has sent it.
+        - `exclusive`: allow no other consumer on the queue.
+        - `priority`: consumers with a higher priority are served first.
+        - `offset`: where to start in a stream: "first", "last", "next", a number, a time, or an age
+          such as "1h". After a reconnect, the consumer continues after the last message that you
+          took.
 
-        Raises, in the loop:
-            NotFound: there is no such queue. AccessRefused: somebody has it for itself.
+        Raises:
+            NotFound: the queue doesn't exist. The loop raises this error and the following ones.
+            AccessRefused: the queue has an exclusive consumer.
             ConsumerCancelled: the queue was deleted.
-            ChannelClosed, ConnectionClosed: there is nobody to consume from.
+            ChannelClosed: the channel is closed.
+            ConnectionClosed: the connection is closed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_queue("hello")
@@ -364,14 +376,15 @@ class Channel(Declarations):
         )
 
     async def get(self, queue: str | Queue, *, no_ack: bool = False) -> Message | None:
-        """One message, or None if the queue is empty; its `remaining` says what is left.
+        """Fetch one message, or return None if the queue is empty.
 
-        For a look now and then: a consumer is a hundred times faster.
+        The message's `remaining` says how many are left. For a steady flow, `consume` is much
+        faster.
 
         Raises:
-            NotFound: there is no such queue.
+            NotFound: the queue doesn't exist.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_queue("empty")
@@ -391,7 +404,7 @@ class Channel(Declarations):
         It is False if the message is not yours, and None if the connection broke before the answer.
         RabbitMQ confirms only that it has received the acknowledgements.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -422,12 +435,13 @@ class Channel(Declarations):
 
     @asynccontextmanager
     async def transaction(self) -> AsyncGenerator[None]:
-        """A block that is committed at its end, and rolled back if it raises.
+        """Commit at the end of the block, or roll back if the block raises.
 
         Raises:
-            TransactionLost, ConnectionLost: as `commit`.
+            TransactionLost: the connection broke before the commit.
+            ConnectionLost: it broke during the commit, so the outcome is unknown.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with connection.channel(transactional=True) as channel:
@@ -455,18 +469,16 @@ class Channel(Declarations):
         properties: Properties | None = None,
         resend: bool = False,
     ) -> Message:
-        """Send a request and wait for its reply; put `trio.fail_after` around it.
+        """Send a request, and wait for its reply. Use `trio.fail_after` to limit the wait.
 
-        Replies come by direct reply-to where the broker has it, else through a queue of our own.
-
-        resend: ask again if the connection breaks before the reply: the request may then be
-            served twice.
+        Replies use direct reply-to if the broker has it, and a private queue otherwise. With
+        `resend`, the request is sent again if the connection breaks, so it may be served twice.
 
         Raises:
-            Unroutable: nobody serves such requests.
-            ReplyLost: the connection broke before the reply, and it was not to be sent again.
+            Unroutable: no queue gets the request.
+            ReplyLost: the connection broke before the reply, and `resend` is off.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_queue("rpc.double", exclusive=True)
@@ -504,14 +516,14 @@ class Channel(Declarations):
     async def reply(
         self, request: Message, body: Body, *, properties: Properties | None = None
     ) -> None:
-        """Answer a request that came by `call`, or by anyone who set reply_to.
+        """Answer a request that has the property `reply_to`, such as one from `call`.
 
-        Who asked may be gone meanwhile; the reply is dropped then.
+        If the requester has disconnected, the reply is dropped.
 
         Raises:
-            Misuse: the request does not say where its reply goes.
+            Misuse: the request has no `reply_to`.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)

@@ -52,22 +52,24 @@ def connect(
     rng: Random | None = None,
     dial: Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]] = streams.dial,
 ) -> Connection:
-    """A connection to a broker, to be entered with `async with`.
+    """Return a connection to a broker, which opens when you enter it with `async with`.
 
-    url: `amqp://user:password@host1,host2/vhost`, or several such; all hosts are of one cluster.
-    robust: after a loss go on at another address, as if nothing had been; without it the loss
-        ends the connection, and everything fails with `ConnectionLost`.
-    tls: the context for `amqps`; by default the system's authorities are trusted.
-    name: what the broker's lists call the connection.
-    give_up_after_s: seconds without any broker after which a robust connection ends.
-    rng, dial: for tests: the jitter of the back-off, and how a transport is opened.
+    - `url`: `amqp://user:password@host1,host2/vhost`, or a list of URLs of one cluster.
+    - `robust`: reconnect to any node if the connection breaks, and continue. Without it, all calls
+      then raise `ConnectionLost`.
+    - `tls`: the context for `amqps`. By default, the system's authorities are trusted.
+    - `name`: the connection's name in the broker's lists.
+    - `give_up_after_s`: close a robust connection after this long without a broker.
+    - `rng`: for tests, the source of the back-off's jitter.
+    - `dial`: for tests, the function that opens a transport.
 
     Raises:
-        InvalidUrl: the URL is malformed. On entering, further:
-        ConnectFailed: no address could be connected to; it lists each with the reason.
-        AuthenticationRefused, VirtualHostRefused: the broker does not want us.
+        InvalidUrl: the URL is malformed. The other errors are raised by `async with`.
+        ConnectFailed: no address could be reached. The error lists the reasons.
+        AuthenticationRefused: the credentials are wrong.
+        VirtualHostRefused: the user can't use the virtual host.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection, connection.channel() as channel:
         ...         await channel.declare_queue("hello")
@@ -86,7 +88,7 @@ def connect(
 class Connection(Traffic):
     """A connection; make it with `connect`. All tasks of its trio run may use it together.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection:
         ...         print(connection.guarantee in ("exactly once", "at least once"))
@@ -146,11 +148,12 @@ class Connection(Traffic):
             await self._nursery.__aexit__(None, None, None)
 
     async def close(self) -> None:
-        """Say goodbye to the broker; nothing can be done with the connection afterwards.
+        """Close the connection for good.
 
-        Done by itself at the end of `async with`. Shielded, for `CLOSE_WITHIN_S` at most.
+        `async with` calls this for you. It is shielded from cancellation for up to
+        `CLOSE_WITHIN_S`.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         await connection.close()
@@ -178,18 +181,18 @@ class Connection(Traffic):
         transactional: bool = False,
         publisher: tuple[str, int] | None = None,
     ) -> Channel:
-        """A channel, to be entered with `async with`.
+        """Return a new channel. Use it as a context manager, which closes it at the end.
 
-        confirms: `publish` waits until the broker has the message, and raises if it has not.
-        transactional: publishes and acknowledgements count from `commit` on; without confirms.
-        publisher: a name for who publishes here, and the number of the first message. A broker that
-            recognises numbered messages stores each number of a name once in a queue, whichever
-            program sends it; see `guarantee`.
+        - `confirms`: `publish` waits until the broker has stored the message, and raises otherwise.
+        - `transactional`: publishes and acknowledgements take effect at `commit`. Such a channel
+          has no confirms.
+        - `publisher`: a publisher's name, and the number of its first message. Leveret stores each
+          number of a name only once in a queue, whichever program sends it. See `guarantee`.
 
         Raises:
             ConnectionClosed: the connection is closed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         print(await channel.declare_queue("hello", durable=True))
@@ -217,7 +220,7 @@ class Connection(Traffic):
         Raises:
             ConnectionClosed: the connection is closed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         await connection.update_secret("guest", "nightly rotation")
@@ -229,7 +232,7 @@ class Connection(Traffic):
     async def wait_interrupted(self) -> None:
         """Wait until the connection next loses its node and begins to reconnect.
 
-        Example:
+        Examples:
             >>> async def watch(connection: Connection) -> None:
             ...     while True:
             ...         await connection.wait_interrupted()
@@ -238,9 +241,9 @@ class Connection(Traffic):
         await wait_for(self._core.interrupted)
 
     def statistics(self) -> ConnectionStatistics:
-        """Counters, and how the connection is now.
+        """Return the connection's counters and its current state.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         print(connection.statistics().state)

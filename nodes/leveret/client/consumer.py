@@ -1,4 +1,4 @@
-"""Consuming for people: values to a handler, so many at a time, again if it fails, and a clean end.
+"""`Consumer`, which passes decoded messages to a handler, retries failures, and stops cleanly.
 
 What becomes of a failed message is said in `handling`.
 """
@@ -31,12 +31,13 @@ Handler = Callable[[object, Message], Awaitable[object]]
 
 
 class Consumer(ConsumerFace[Connection, Handler]):
-    """Has the messages of a queue handled; `run` does it.
+    """Calls a handler for each message of a queue, while `run` runs.
 
-    handler: `async def handle(value, message)`. When it returns the message is acknowledged, when
-        it raises an Exception it is retried; a handler that settles the message itself is left to.
+    The handler is an `async def handle(value, message)`. If it returns, the message is
+    acknowledged. If it raises an `Exception`, the message is retried. It may also settle the
+    message itself.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection:
         ...         async with connection.channel() as channel:
@@ -60,17 +61,16 @@ class Consumer(ConsumerFace[Connection, Handler]):
         self._stopping = trio.Event()
 
     async def run(self) -> None:
-        """Handle messages until cancelled, then end in order.
+        """Handle messages until this call is cancelled.
 
-        At the end the consumer is cancelled, what was not begun returns to the queue, and what is
-        being handled has `drain_s` to end; then it is cancelled too, and its message returns.
+        Then waiting messages return to the queue, and running handlers get `drain_s` to finish.
+        After that, they are cancelled, and their messages return too.
 
         Raises:
             ClientError: the queue is missing or was deleted, or the connection is closed.
-            Misuse: the handler is not async, or returned an awaitable. Its message returns to
-                the queue.
+            Misuse: the handler isn't async, or returned an awaitable. Its message is requeued.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async def handle(value: object, message: Message) -> None:
             ...         print(value)
@@ -127,9 +127,9 @@ class Consumer(ConsumerFace[Connection, Handler]):
                 handlings.start_soon(self._handle, channel, message)
 
     def statistics(self) -> ConsumerStatistics:
-        """What was handled, and how it went.
+        """Return how many messages were handled, and with which outcome.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async def handle(value: object, message: Message) -> None:
             ...         print(value)

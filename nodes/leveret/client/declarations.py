@@ -64,9 +64,9 @@ class Asking:
             raise
 
     async def set_prefetch(self, count: int) -> None:
-        """Limit what all consumers of the channel together hold unacknowledged; 0 for no limit.
+        """Limit the unacknowledged messages of all the channel's consumers; 0 means no limit.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.set_prefetch(10)
@@ -75,13 +75,13 @@ class Asking:
         await self._done(partial(self._core.set_qos, count))
 
     async def commit(self) -> None:
-        """Have what was published and acknowledged since the last commit count.
+        """Commit the publishes and acknowledgements since the last commit.
 
         Raises:
-            TransactionLost: the connection broke before: the broker has rolled back.
-            ConnectionLost: it broke in the middle of the commit, whose outcome is not known.
+            TransactionLost: the connection broke earlier, so the broker has rolled back.
+            ConnectionLost: it broke during the commit, so the outcome is unknown.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with connection.channel(transactional=True) as channel:
@@ -98,7 +98,7 @@ class Asking:
         Raises:
             Misuse: the channel is not transactional.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with connection.channel(transactional=True) as channel:
@@ -122,18 +122,22 @@ class Declarations(Asking):
         passive: bool = False,
         arguments: Mapping[str, Value] | None = None,
     ) -> Queue:
-        """Have a queue; without a name the broker makes one up.
+        """Create a queue unless it exists. Without a name, the broker chooses one.
 
-        durable: it outlives the broker's restart, and in a Leveret cluster is replicated.
-        exclusive: only this connection may use it, and it goes with it.
-        auto_delete: it goes with its last consumer. passive: only look whether there is one.
+        - `durable`: the queue survives restarts. A Leveret cluster replicates it.
+        - `exclusive`: only this connection may use the queue, which is deleted when it closes.
+        - `auto_delete`: delete the queue when its last consumer ends.
+        - `passive`: only check that the queue exists.
+        - `arguments`: options such as `x-message-ttl`.
 
         Raises:
-            PreconditionFailed: there is one with other arguments; `differs` says which.
-            NotFound: passive, and there is none. ResourceLocked: it is exclusive to another.
-            ChannelClosed, ConnectionClosed: there is nobody to ask.
+            PreconditionFailed: the queue exists with other arguments; see its `differs`.
+            NotFound: `passive` is set, and the queue doesn't exist.
+            ResourceLocked: the queue is exclusive to another connection.
+            ChannelClosed: the channel is closed.
+            ConnectionClosed: the connection is closed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -158,7 +162,7 @@ class Declarations(Asking):
     def forget_queue(self, name: str) -> None:
         """Don't declare this queue and its bindings again after a reconnect.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_queue("hello")
@@ -178,15 +182,16 @@ class Declarations(Asking):
         passive: bool = False,
         arguments: Mapping[str, Value] | None = None,
     ) -> None:
-        """Have an exchange of a type: direct, fanout, topic, headers.
+        """Create an exchange unless it exists. Its type is direct, fanout, topic or headers.
 
-        auto_delete: it goes with its last binding. internal: only exchanges publish to it.
+        - `auto_delete`: delete the exchange when its last binding is removed.
+        - `internal`: only other exchanges may publish to it.
 
         Raises:
-            PreconditionFailed: there is one with other arguments; `differs` says which.
-            NotFound: passive, and there is none.
+            PreconditionFailed: the exchange exists with other arguments; see its `differs`.
+            NotFound: `passive` is set, and the exchange doesn't exist.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_exchange("news", "topic")
@@ -213,12 +218,12 @@ class Declarations(Asking):
         *,
         arguments: Mapping[str, Value] | None = None,
     ) -> None:
-        """Have the messages of `exchange` that fit come to `queue`.
+        """Route the matching messages of `exchange` to `queue`.
 
         Raises:
-            NotFound: one of the two does not exist.
+            NotFound: the queue or the exchange doesn't exist.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.declare_exchange("news", "topic")
@@ -244,9 +249,9 @@ class Declarations(Asking):
         *,
         arguments: Mapping[str, Value] | None = None,
     ) -> None:
-        """Take a binding back; one that is not there is no error.
+        """Remove a queue's binding, if it exists.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.unbind_queue("hello", "amq.topic", "field.*")
@@ -270,12 +275,12 @@ class Declarations(Asking):
         *,
         arguments: Mapping[str, Value] | None = None,
     ) -> None:
-        """Have the messages of exchange `source` that fit go on to exchange `destination`.
+        """Route the matching messages of the exchange `source` to the exchange `destination`.
 
         Raises:
-            NotFound: one of the two does not exist.
+            NotFound: one of the exchanges doesn't exist.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.bind_exchange("amq.fanout", "amq.topic", "field.#")
@@ -300,9 +305,9 @@ class Declarations(Asking):
         *,
         arguments: Mapping[str, Value] | None = None,
     ) -> None:
-        """Take a binding between exchanges back, see `bind_exchange`.
+        """Remove a binding between two exchanges.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.unbind_exchange("amq.fanout", "amq.topic", "field.#")
@@ -321,12 +326,13 @@ class Declarations(Asking):
     async def delete_queue(
         self, queue: str | Queue, *, if_unused: bool = False, if_empty: bool = False
     ) -> int:
-        """Delete a queue and return how many messages went with it; none there is no error.
+        """Delete a queue if it exists, and return the number of deleted messages.
 
         Raises:
-            PreconditionFailed: it has consumers, or messages, and was not to be deleted then.
+            PreconditionFailed: it has consumers despite `if_unused`, or messages despite
+                `if_empty`.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue("old")
@@ -339,12 +345,12 @@ class Declarations(Asking):
         return (await self._ask(method, spec.QueueDeleteOk)).message_count
 
     async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
-        """Delete an exchange; none there is no error.
+        """Delete an exchange, if it exists.
 
         Raises:
-            PreconditionFailed: it has bindings, and was not to be deleted then.
+            PreconditionFailed: `if_unused` is set, and the exchange has bindings.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         await channel.delete_exchange("news")
@@ -354,12 +360,12 @@ class Declarations(Asking):
         await self._ask(method, spec.ExchangeDeleteOk)
 
     async def purge_queue(self, queue: str | Queue) -> int:
-        """Remove all messages that are ready, and return how many they were.
+        """Delete the messages that wait in a queue, and return their number.
 
         Raises:
-            NotFound: there is no such queue.
+            NotFound: the queue doesn't exist.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue("unread")
@@ -387,7 +393,7 @@ class Declarations(Asking):
             Misuse: there are no partitions, or two have the same key.
             PreconditionFailed: the exchange or a stream exists with other arguments.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         invoices = await channel.declare_super_stream("invoices", 2)
@@ -422,7 +428,7 @@ class Declarations(Asking):
     async def delete_super_stream(self, super_stream: SuperStream) -> None:
         """Delete a super stream with all its partitions and messages.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         regions = await channel.declare_super_stream("regions", ["eu", "us"])

@@ -22,9 +22,9 @@ _RESUME_AT: Final = UNACKED_AHEAD_MAX // 2
 
 
 class Deliveries:
-    """Made by `Channel.consume`. Iterated by one task at a time.
+    """The messages of a consumer, from `Channel.consume`. Only one task may iterate them.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection, connection.channel() as channel:
         ...         queue = await channel.declare_queue(exclusive=True)
@@ -65,7 +65,7 @@ class Deliveries:
 
     @property
     def buffered(self) -> int:
-        """Messages that have come and were not taken yet."""
+        """The number of messages that have arrived, but that the program hasn't taken yet."""
         return 0 if self._consumer is None else len(self._consumer.ready)
 
     async def __aenter__(self) -> Self:
@@ -77,11 +77,12 @@ class Deliveries:
         await self.cancel()
 
     async def cancel(self) -> None:
-        """End the consumer; what it was given and the program did not take returns.
+        """Cancel the consumer, and requeue the messages that the program hasn't taken.
 
-        Done by itself at the end of `async with`. Shielded, for `CLOSE_WITHIN_S` at most.
+        `async with` calls this for you. It is shielded from cancellation for up to
+        `CLOSE_WITHIN_S`.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -156,15 +157,15 @@ class Deliveries:
         return message  # type: ignore[return-value]  # the connection's core makes this kind
 
     async def hand_to(self, take: Callable[[Message], object]) -> None:
-        """Have `take` called with each message as it comes, until the consumer ends.
+        """Call `take` with each message as it arrives, until the consumer ends.
 
-        It is called by the connection's reader, which saves a turn of the loop a message, so it
-        must not raise. Use no loop then, and `async with`.
+        Use this inside `async with`, instead of a loop. It is faster, because the connection's
+        reader calls `take` directly. `take` must not raise.
 
         Raises:
-            ClientError: as the loop.
+            ClientError: for the same reasons as a loop.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)

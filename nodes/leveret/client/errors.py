@@ -28,26 +28,26 @@ _TOO_LARGE: Final = re.compile(
 
 
 class ClientError(Exception):
-    """Base of what this package raises.
+    """The base class of the client's errors.
 
-    Example:
+    Examples:
         >>> issubclass(ConnectFailed, ClientError)
         True
     """
 
 
 class InvalidUrl(ClientError, ValueError):
-    """The URL is malformed; the text says where. Do: correct it."""
+    """The URL is malformed. The message says where."""
 
 
 class Misuse(ClientError, RuntimeError):
-    """The program calls what it may not: the text says what to call instead."""
+    """The program made a call that isn't allowed. The message says what to call instead."""
 
 
 class ConnectFailed(ClientError):
-    """No address could be connected to. Do: see `attempts`, (address, reason) of each.
+    """No address could be reached. `attempts` lists each address with its reason.
 
-    Example:
+    Examples:
         >>> error = ConnectFailed([("a:5672", "connection refused"), ("b:5672", "timed out")])
         >>> print(error)
         no broker could be reached:
@@ -67,9 +67,9 @@ class ConnectFailed(ClientError):
 
 
 class BrokerError(ClientError):
-    """Base of what the broker answers. `reply_code` is AMQP's, `reply_text` the broker's words.
+    """The base class of the broker's errors, which have a `reply_code` and a `reply_text`.
 
-    Example:
+    Examples:
         >>> BrokerError("404 …", reply_code=404, reply_text="NOT_FOUND - …").reply_code
         404
     """
@@ -81,7 +81,7 @@ class BrokerError(ClientError):
 
 
 class AuthenticationRefused(BrokerError):
-    """User name, password or certificate are not accepted. Do: correct them; retrying is no use."""
+    """The broker refused the user name, password or certificate. Retrying won't help."""
 
 
 class VirtualHostRefused(BrokerError):
@@ -89,46 +89,43 @@ class VirtualHostRefused(BrokerError):
 
 
 class ConnectionClosed(BrokerError):
-    """The connection is closed: by the program, by the broker for a reason, or for good.
+    """The connection is closed for good, so open a new one.
 
-    Do: open another one. With reply code 0 it was not the broker who closed it.
+    If the reply code is 0, it wasn't the broker that closed it.
     """
 
 
 class ConnectionLost(ConnectionClosed):
-    """The transport broke, and what was under way cannot be taken up again.
+    """The connection broke, and the call's outcome is unknown.
 
-    Do: check whether it happened (its outcome is not known), and repeat it if not.
+    Check whether the call took effect, and repeat it if it didn't.
     """
 
 
 class TransactionLost(ConnectionLost):
-    """The connection broke within a transaction, which the broker has rolled back.
-
-    Do: repeat the whole transaction.
-    """
+    """The connection broke, and the broker rolled the transaction back. Repeat all of it."""
 
 
 class ReplyLost(ConnectionLost):
-    """The connection broke between a request and its reply, which can no longer come.
+    """The connection broke after a request, so its reply can't arrive.
 
-    Do: call again if doing it twice is harmless, or pass `resend=True` in the first place.
+    If repeating the request is harmless, call again, or pass `resend=True`.
     """
 
 
 class ChannelClosed(BrokerError):
-    """The broker closed the channel for an error, or the program closed it.
+    """The broker closed the channel because of an error, or the program closed it.
 
-    Do: what the broker's text says. In robust mode the channel itself goes on.
+    The channel of a robust connection stays usable after an error.
     """
 
 
 class NotFound(ChannelClosed):
-    """404: there is no such queue or exchange. Do: declare it first."""
+    """404: the queue or exchange doesn't exist. Declare it first."""
 
 
 class AccessRefused(ChannelClosed):
-    """403: the user's permissions do not allow it, or a consumer has the queue for itself."""
+    """403: the user lacks a permission, or the queue has an exclusive consumer."""
 
 
 class ResourceLocked(ChannelClosed):
@@ -136,11 +133,11 @@ class ResourceLocked(ChannelClosed):
 
 
 class PreconditionFailed(ChannelClosed):
-    """406: it exists with other arguments, is in use, or is not empty.
+    """406: the object exists with other arguments, is in use, or isn't empty.
 
-    differs: argument, wanted and current value, when it was declared with other arguments.
+    If an argument differs, `differs` has its name, the requested value and the current value.
 
-    Example:
+    Examples:
         >>> error = channel_error(406, "PRECONDITION_FAILED - inequivalent arg 'durable' for queue "
         ...     "'q' in vhost '/': received 'false' but current is 'true'")
         >>> error.differs
@@ -154,9 +151,9 @@ class PreconditionFailed(ChannelClosed):
 
 
 class MessageTooLarge(PreconditionFailed):
-    """The body is larger than the broker takes. Do: split it, or store it and send a reference.
+    """The body exceeds the broker's limit. Split it, or store it and send a reference.
 
-    Example:
+    Examples:
         >>> channel_error(406, "PRECONDITION_FAILED - message size 9 is larger than configured "
         ...     "max size 8").size_max
         8
@@ -164,15 +161,15 @@ class MessageTooLarge(PreconditionFailed):
 
     @property
     def size_max(self) -> int:
-        """Octets that the broker takes, 0 if it did not say."""
+        """The broker's limit in bytes, or 0 if it is unknown."""
         found = _TOO_LARGE.search(self.reply_text)
         return int(found[1]) if found else 0
 
 
 class Unroutable(BrokerError):
-    """A mandatory message fitted no queue and came back. Do: declare or bind the queue.
+    """A mandatory message matched no queue. Declare or bind the queue.
 
-    `exchange`, `routing_key`, `body` and `properties` are those of the message.
+    The error has the message's `exchange`, `routing_key`, `body` and `properties`.
     """
 
     exchange: str = ""
@@ -182,21 +179,18 @@ class Unroutable(BrokerError):
 
 
 class PublishRefused(ClientError):
-    """The broker refused a message (basic.nack): a queue is full or not available.
-
-    Do: publish it again later.
-    """
+    """The broker refused a message, because a queue is full or unavailable. Try again later."""
 
 
 class ConsumerCancelled(ClientError):
-    """The broker ended the consumer, because its queue was deleted or is not available.
+    """The broker cancelled the consumer, because its queue was deleted or is unavailable.
 
-    Do: declare the queue and consume again.
+    Declare the queue, and consume again.
     """
 
 
 class TimedOut(ClientError, TimeoutError):
-    """A call of the blocking face took longer than it may; what it asked for may happen yet."""
+    """A call of the blocking client took too long. It may still take effect."""
 
 
 class AlreadySettled(Misuse):
@@ -206,7 +200,7 @@ class AlreadySettled(Misuse):
 def channel_error(reply_code: int, reply_text: str) -> ChannelClosed:
     """The error for a channel.close of the broker.
 
-    Example:
+    Examples:
         >>> type(channel_error(404, "NOT_FOUND - no queue 'q' in vhost '/'")).__name__
         'NotFound'
     """
@@ -231,7 +225,7 @@ def channel_error(reply_code: int, reply_text: str) -> ChannelClosed:
 def connection_error(reply_code: int, reply_text: str) -> BrokerError:
     """The error for a connection.close of the broker.
 
-    Example:
+    Examples:
         >>> str(connection_error(320, "CONNECTION_FORCED - shutdown"))
         '320 CONNECTION_FORCED - shutdown'
     """
@@ -243,7 +237,7 @@ def connection_error(reply_code: int, reply_text: str) -> BrokerError:
 def is_passing(error: ClientError) -> bool:
     """Whether the broker refused for want of nodes: the same may be asked again later.
 
-    Example:
+    Examples:
         >>> is_passing(channel_error(404, "NOT_FOUND - queue 'q' in vhost '/' has no leader: …"))
         True
     """
@@ -257,7 +251,7 @@ def is_passing(error: ClientError) -> bool:
 def again(error: ClientError) -> ClientError:
     """A fresh copy of an error that several callers get: each raise adds to its traceback.
 
-    Example:
+    Examples:
         >>> error = ClientError("gone")
         >>> again(error) is error, str(again(error))
         (False, 'gone')

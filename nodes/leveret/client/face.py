@@ -37,37 +37,37 @@ class ConnectionFace:
 
     @property
     def is_connected(self) -> bool:
-        """Whether there is a broker at the other end at this moment."""
+        """Whether the client is connected to a broker right now."""
         return self._core.state is State.READY
 
     @property
     def recoveries(self) -> int:
-        """How often the connection was lost and taken up again."""
+        """How often the client has reconnected."""
         return self._core.recoveries
 
     @property
     def blocked(self) -> str | None:
-        """Why the broker takes no publishes now, None if it does; `publish` waits meanwhile."""
+        """Why the broker blocks publishers, or None. `publish` waits while they are blocked."""
         return self._core.blocked
 
     @property
     def guarantee(self) -> Guarantee:
-        """How often the broker may have a confirmed message, see `leveret.client.Guarantee`."""
+        """How often the broker may store a confirmed message; see `leveret.client.Guarantee`."""
         return statistics_of(self._core).guarantee
 
     @property
     def server_properties(self) -> dict[str, object]:
-        """Product, version, capabilities and what else the broker says of itself."""
+        """The broker's product, version, capabilities and other properties."""
         return dict(self._core.server_properties)
 
     @property
     def addresses(self) -> list[str]:
-        """Where the broker may be found: the given addresses, and those that it announced."""
+        """The addresses that you passed, and those that the broker announced."""
         return [str(address) for address in self._attempts.addresses]
 
     @property
     def address(self) -> str | None:
-        """The address that is, or was last, connected to."""
+        """The address of the current or the last connection."""
         return None if self._address is None else str(self._address)
 
     def mark_resent(self, header: str) -> None:
@@ -76,7 +76,7 @@ class ConnectionFace:
         The client sends these messages again. The header warns consumers that they may have seen
         the message before.
 
-        Example:
+        Examples:
             >>> from leveret.client import blocking
             >>> with blocking.connect(url) as connection:
             ...     connection.mark_resent("x-resent")

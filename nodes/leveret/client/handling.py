@@ -44,10 +44,12 @@ _ERROR_MAX: Final = 1_000
 
 @dataclass(frozen=True)
 class Retry:
-    """How often a failed message is handled again, and when.
+    """How often and when a failed message is handled again.
 
-    attempts: handlings in all, 1 for no retry. delay_s: before the second one; each further delay
-    is `factor` times as long, up to `delay_max_s`. jitter: the part of a delay that is drawn.
+    - `attempts`: the total number of attempts; 1 means no retry.
+    - `delay_s`: the delay before the second attempt.
+    - `factor`: each further delay is this many times longer, up to `delay_max_s`.
+    - `jitter`: the fraction of each delay that is random.
 
     Examples:
         >>> retry = Retry(attempts=5, delay_s=1, factor=3, delay_max_s=5, jitter=0)
@@ -64,7 +66,7 @@ class Retry:
     def delay(self, failures: int, rng: Random) -> float:
         """Seconds before the next attempt after so many failures.
 
-        Example:
+        Examples:
             >>> 0.8 <= Retry(delay_s=1, jitter=0.2).delay(1, Random(1)) <= 1
             True
         """
@@ -74,9 +76,9 @@ class Retry:
 
 @dataclass(frozen=True)
 class ConsumerStatistics:
-    """Counters of a consumer, and what it is at.
+    """The counters of a `Consumer`.
 
-    Example:
+    Examples:
         >>> ConsumerStatistics(3, 2, 1, 1, 0, 0, 0).succeeded
         2
     """
@@ -84,7 +86,7 @@ class ConsumerStatistics:
     received: int
     succeeded: int
     failed: int
-    """Handlings that raised."""
+    """Calls of the handler that raised."""
     retried: int
     """Messages that were published again for another attempt."""
     dead: int
@@ -174,14 +176,16 @@ class ConsumerFace(Generic[C, H]):
         drain_s: float = 30.0,
         rng: Random | None = None,
     ) -> None:
-        """Take what is to be handled, and how.
+        """Prepare a consumer of `queue`.
 
-        concurrency: handlings at a time. held_max: failed messages that wait at a time.
-        retry: see `Retry`. dead_letter: the queue for what failed for good; "" rejects it.
-        serializers: by the content type of a message; one of an unknown type is given as it is. A
-            body that cannot be decoded is given up at once.
-        drain_s: seconds that handlings under way have to end when `run` does.
-        rng: for tests: the jitter of the delays.
+        - `concurrency`: how many handlers run at a time.
+        - `held_max`: how many failed messages may wait for a retry at a time.
+        - `retry`: see `Retry`.
+        - `dead_letter`: the queue for messages whose last attempt failed; "" rejects them.
+        - `serializers`: chosen by each message's content type. With an unknown type, the handler
+          gets the bytes. A body that can't be decoded isn't retried.
+        - `drain_s`: how long running handlers may take when `run` ends.
+        - `rng`: for tests, the source of the delays' jitter.
         """
         if concurrency < 1:
             raise ValueError(f"concurrency must be at least 1, not {concurrency}")

@@ -6,12 +6,12 @@ from .core.message import BaseMessage
 
 
 class Message(BaseMessage):
-    """A delivered message; settle it with `ack`, `nack` or `reject`, once.
+    """A delivered message. Settle it once, with `ack`, `nack` or `reject`.
 
-    Each of the three returns False if the connection on which the message came has gone: then
-    there is nothing to settle, the broker delivers it again, marked `redelivered`.
+    These methods return False if the message's connection was lost. The broker then delivers the
+    message again, marked as `redelivered`.
 
-    Example:
+    Examples:
         >>> async def handle(message: Message) -> None:
         ...     print(message.body, message.routing_key, message.headers)
         ...     await message.ack()
@@ -20,15 +20,14 @@ class Message(BaseMessage):
     __slots__ = ()
 
     async def ack(self, *, multiple: bool = False) -> bool:
-        """Tell the broker that the message is done with, or with `multiple` all up to it.
+        """Acknowledge this message or, with `multiple`, all messages up to it.
 
-        Acknowledgements leave together at the loop's next turn. Not a checkpoint, and never
-        waits: the broker does not answer.
+        The call doesn't wait. The client sends acknowledgements in batches, within milliseconds.
 
         Raises:
             AlreadySettled: the message was settled before.
 
-        Example:
+        Examples:
             >>> async def settle(message: Message) -> bool:
             ...     return await message.ack()
         """
@@ -37,24 +36,24 @@ class Message(BaseMessage):
         return self._ack()
 
     async def nack(self, *, multiple: bool = False, requeue: bool = True) -> bool:
-        """Refuse the message: back into the queue, or without `requeue` away (dead-lettered).
+        """Return the message to its queue. With `requeue=False`, drop or dead-letter it.
 
         Raises:
             AlreadySettled: the message was settled before.
 
-        Example:
+        Examples:
             >>> async def postpone(message: Message) -> bool:
             ...     return await message.nack()
         """
         return self._settle(multiple=multiple, refuse=True, requeue=requeue)
 
     async def reject(self, *, requeue: bool = False) -> bool:
-        """Refuse the message for good: away (dead-lettered), unless `requeue`.
+        """Drop or dead-letter the message. With `requeue=True`, return it to its queue.
 
         Raises:
             AlreadySettled: the message was settled before.
 
-        Example:
+        Examples:
             >>> async def discard(message: Message) -> bool:
             ...     return await message.reject()
         """

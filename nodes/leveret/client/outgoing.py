@@ -73,7 +73,7 @@ class PublisherFace(Generic[A]):
 class ProducerStatistics:
     """Counters of a producer.
 
-    Example:
+    Examples:
         >>> ProducerStatistics(sent=3, confirmed=2, failed=0, in_flight=1).in_flight
         1
     """
@@ -103,15 +103,16 @@ class ProducerFace(Generic[C, P]):
         mandatory: bool = True,
         propagates: bool = True,
     ) -> None:
-        """Take where messages go, and how.
+        """Prepare a producer, which uses its own channel on the open `connection`.
 
-        connection: an open one; the producer has a channel of its own on it.
-        routing_key, exchange: where to; a call may name another routing key.
-        serializer: makes bodies of values, and says so in `content_type`.
-        window: messages that may be under way before `send` waits: the larger, the faster.
-        rate_per_s: at most so many messages a second; burst: as many at once after a pause.
-        mandatory: a message that fits no queue is an error.
-        propagates: OpenTelemetry's context goes with each message, if it is installed.
+        - `routing_key`: the default routing key; `send` may pass another.
+        - `exchange`: the exchange to publish to.
+        - `serializer`: turns values into bodies, and sets `content_type`.
+        - `window`: how many messages may be unconfirmed. A larger window is faster.
+        - `rate_per_s`: the maximum number of messages per second.
+        - `burst`: how many messages may be sent at once after a pause.
+        - `mandatory`: a message that matches no queue is an error.
+        - `propagates`: send OpenTelemetry's context with each message, if it is installed.
         """
         self._connection = connection
         self._routing_key = routing_key
@@ -141,7 +142,7 @@ class Pace:
     Raises:
         ValueError: the rate is not above 0, or the burst below 1.
 
-    Example:
+    Examples:
         >>> pace = Pace(rate_per_s=10, burst=2)
         >>> [round(pace.turn(now=0.0), 1) for _ in range(4)]
         [-0.1, 0.0, 0.1, 0.2]
@@ -174,7 +175,7 @@ class Form:
 
     propagates: OpenTelemetry's context goes with each message, if it is installed.
 
-    Example:
+    Examples:
         >>> from leveret.client import JSON
         >>> Form(JSON, propagates=False).properties({"hare": 1}).headers
         {'hare': 1}

@@ -69,7 +69,7 @@ FRAME_MIN: Final = 4_096
 class Parameters:
     """What the part of a URL behind `?` says.
 
-    Example:
+    Examples:
         >>> Parameters("heartbeat=30&socket_timeout=2.5").connect_timeout_s
         2.5
     """

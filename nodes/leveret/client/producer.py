@@ -1,4 +1,4 @@
-"""Publishing for people: values in, confirms awaited, at a rate if wanted."""
+"""`Producer`, which serializes and publishes values, with confirms and an optional rate limit."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .publisher import Publisher
 class Producer(ProducerFace[Connection, Publisher]):
     """Publishes values to one exchange or queue; several tasks may use it together.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection:
         ...         async with connection.channel() as channel:
@@ -57,15 +57,16 @@ class Producer(ProducerFace[Connection, Publisher]):
         headers: Mapping[str, Value] | None = None,
         properties: Properties | None = None,
     ) -> None:
-        """Publish a value as soon as rate and window allow; its confirm is awaited by `flush`.
+        """Serialize and publish a value, as soon as the rate limit and the window allow.
 
-        headers: those of the application; properties: all of them, in place of our own.
+        The call doesn't wait for the confirm, but `flush` does. `headers` adds your own headers,
+        and `properties` replaces all of the producer's properties.
 
         Raises:
-            TypeError, ValueError: the serializer cannot take the value.
-            ClientError: an earlier message failed; this one was not sent.
+            TypeError: the serializer can't encode the value. It may also raise `ValueError`.
+            ClientError: an earlier message failed, or the wait timed out. This one wasn't sent.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with Producer(connection, "nobody-has-this-one") as producer:
@@ -86,12 +87,12 @@ class Producer(ProducerFace[Connection, Publisher]):
         )
 
     async def send_all(self, values: Iterable[object] | AsyncIterable[object]) -> int:
-        """Publish all values, and return how many they were when all are confirmed.
+        """Publish all values, wait for their confirms, and return their number.
 
         Raises:
-            ClientError: one of them failed.
+            ClientError: a message failed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with connection.channel() as channel:
@@ -119,7 +120,7 @@ class Producer(ProducerFace[Connection, Publisher]):
         Raises:
             ClientError: a message failed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with connection.channel() as channel:
@@ -134,9 +135,9 @@ class Producer(ProducerFace[Connection, Publisher]):
         await self._publisher.flush()
 
     def statistics(self) -> ProducerStatistics:
-        """What was sent, and what became of it.
+        """Return how many messages were sent, and with which outcome.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection:
             ...         async with connection.channel() as channel:

@@ -17,9 +17,9 @@ from .outgoing import PublisherFace
 
 
 class Publisher(PublisherFace[Asking]):
-    """Made by `Channel.publisher`. Several tasks may use it together.
+    """Publishes many messages quickly; see `Channel.publisher`. Several tasks may share it.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection, connection.channel() as channel:
         ...         await channel.declare_queue("many")
@@ -56,7 +56,7 @@ class Publisher(PublisherFace[Asking]):
         Raises:
             ClientError: an earlier message failed, see `failed`; this one was not sent.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -82,14 +82,14 @@ class Publisher(PublisherFace[Asking]):
         pending.notify = self._done
 
     async def ready(self) -> None:
-        """Wait until `send` would not: room in the window, and a broker that takes publishes.
+        """Wait until `send` wouldn't have to wait. This is a cancellation point.
 
-        For a body that says when it was sent. A point of cancellation.
+        Use it if a body contains the time at which it is sent.
 
         Raises:
-            ClientError: an earlier message failed, see `failed`.
+            ClientError: an earlier message failed; see `failed`.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)
@@ -111,12 +111,13 @@ class Publisher(PublisherFace[Asking]):
             await self._senders.park()
 
     async def flush(self) -> None:
-        """Wait until every message is confirmed. A checkpoint.
+        """Wait until every message is confirmed.
 
         Raises:
-            ClientError: one of them failed; its notes say how many more.
+            ClientError: a message failed, or the wait timed out. The error's notes say how many
+                more failed.
 
-        Example:
+        Examples:
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         queue = await channel.declare_queue(exclusive=True)

@@ -41,7 +41,7 @@ _DETAILS: Final = re.compile(r"^\[[^\]]*\] | \(_ssl\.c:\d+\)$")
 def reason_of(error: BaseException) -> str:
     """Why a transport failed.
 
-    Example:
+    Examples:
         >>> reason_of(ConnectionRefusedError(111, "Connection refused"))
         'Connection refused'
     """

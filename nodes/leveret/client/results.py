@@ -10,24 +10,25 @@ if TYPE_CHECKING:
     from .core.topology import Topology
 
 Guarantee = Literal["exactly once", "at least once", "at most once"]
-"""How often the broker may have a message whose publish was answered by a confirm.
+"""How often the broker may store a message if the connection breaks before its confirm.
 
-- exactly once: what is sent again after a loss is recognised by its number.
-- at least once: it is sent again, and may be there twice.
-- at most once: it is not sent again; the program hears `ConnectionLost`.
+Exactly once: the client sends it again, and the broker recognises duplicates by their numbers.
+
+At least once: the client sends it again, so it may be stored twice.
+
+At most once: the client doesn't send it again, and raises `ConnectionLost`.
 """
 
 
 @dataclass(frozen=True)
 class Queue:
-    """A declared queue. `name` is the present one: a queue that the broker named gets a new name
-    when it has to be declared again after a loss.
+    """A declared queue. If the broker chose its name, it gets a new one after a reconnect.
 
-    Example:
+    Examples:
         >>> from leveret.client.core.topology import Topology
         >>> Queue("hello", 3, 0, Topology()).name
         'hello'
-    """  # noqa: D205 - the first sentence and its reason belong together
+    """
 
     declared_as: str
     message_count: int
@@ -36,13 +37,13 @@ class Queue:
 
     @property
     def name(self) -> str:
-        """The present name."""
+        """The queue's current name."""
         return self._topology.resolve(self.declared_as)
 
     def forget(self) -> None:
-        """Have it not declared again after a loss: others decide how long it is there.
+        """Don't declare this queue again after a reconnect.
 
-        Example:
+        Examples:
             >>> from leveret.client.core.topology import Topology
             >>> Queue("hello", 3, 0, Topology()).forget()
         """
@@ -55,7 +56,7 @@ class Queue:
 def name_of(queue: str | Queue) -> str:
     """The name by which the program knows a queue.
 
-    Example:
+    Examples:
         >>> name_of("hello")
         'hello'
     """
@@ -64,9 +65,9 @@ def name_of(queue: str | Queue) -> str:
 
 @dataclass(frozen=True)
 class ConnectionStatistics:
-    """Counters of a connection, and how it is now.
+    """The counters and the current state of a connection.
 
-    Example:
+    Examples:
         >>> ConnectionStatistics("READY", 2, 10, 9, 1, 5, 0, 0, None, "at least once").published
         10
     """
@@ -82,11 +83,11 @@ class ConnectionStatistics:
     delivered: int
     """Messages that came to consumers."""
     stale: int
-    """Acknowledgements that were of no use, because the message's transport had gone."""
+    """Acknowledgements that came too late, because the message's connection was lost."""
     recoveries: int
-    """How often the connection was lost and taken up again."""
+    """How often the client has reconnected."""
     blocked: str | None
-    """Why the broker takes no publishes, if so."""
+    """Why the broker blocks publishers, or None."""
     guarantee: Guarantee
 
 

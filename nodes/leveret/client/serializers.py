@@ -9,9 +9,9 @@ import msgpack
 
 
 class Serializer(Protocol):
-    """Turns values into octets and back.
+    """Turns values into bytes and back.
 
-    Example:
+    Examples:
         >>> class Text:
         ...     content_type = "text/plain"
         ...     def encode(self, value: object) -> bytes:
@@ -23,19 +23,19 @@ class Serializer(Protocol):
 
     @property
     def content_type(self) -> str:
-        """What the property `content_type` of a message says."""
+        """The value for the messages' property `content_type`."""
 
     def encode(self, value: object) -> bytes:
-        """The body for a value; raises TypeError or ValueError if it has none."""
+        """Return the body for a value. Raise TypeError or ValueError if that is impossible."""
 
     def decode(self, body: bytes) -> object:
-        """The value of a body; raises ValueError if it is malformed."""
+        """Return the value of a body. Raise ValueError if the body is malformed."""
 
 
 class Json:
     """JSON in UTF-8, without spaces.
 
-    Example:
+    Examples:
         >>> Json().encode({"hare": 1})
         b'{"hare":1}'
         >>> Json().decode(b'{"hare":1}')
@@ -55,7 +55,7 @@ class Json:
 class Msgpack:
     """MessagePack, which takes octets too and is smaller and faster.
 
-    Example:
+    Examples:
         >>> Msgpack().decode(Msgpack().encode({"hare": b"1"}))
         {'hare': b'1'}
     """
@@ -76,7 +76,7 @@ class Msgpack:
 class Raw:
     """Octets as they are.
 
-    Example:
+    Examples:
         >>> Raw().encode(bytearray(b"hare"))
         b'hare'
     """

@@ -16,7 +16,7 @@ class SuperStream:
 
     name: the exchange. binding_keys: the routing key of each partition, in their order.
 
-    Example:
+    Examples:
         >>> SuperStream("invoices", ("eu", "us")).partitions
         ['invoices-eu', 'invoices-us']
     """
@@ -34,7 +34,7 @@ class SuperStream:
 
         RabbitMQ's stream clients for Java and Go choose the same partition.
 
-        Example:
+        Examples:
             >>> SuperStream("invoices", ("0", "1", "2")).routing_key("hello1")
             '1'
         """

@@ -42,7 +42,7 @@ def instrument(provider: _trace.TracerProvider | None = None) -> None:
     Raises:
         ImportError: OpenTelemetry is not installed.
 
-    Example:
+    Examples:
         >>> instrument()
         >>> uninstrument()
     """
@@ -55,7 +55,7 @@ def instrument(provider: _trace.TracerProvider | None = None) -> None:
 def uninstrument() -> None:
     """Create no more spans.
 
-    Example:
+    Examples:
         >>> uninstrument()
     """
     global tracer  # noqa: PLW0603 - as above
@@ -67,7 +67,7 @@ def attributes(
 ) -> dict[str, str]:
     """Return a span's attributes by the semantic conventions for RabbitMQ.
 
-    Example:
+    Examples:
         >>> attributes("send", "orders", "", Properties())["messaging.destination.name"]
         'orders'
     """
@@ -88,7 +88,7 @@ def sent(exchange: str, routing_key: str, properties: Properties | None) -> Prop
 
     Outside a trace, and for a task, which has a span of its own, the properties stay as they are.
 
-    Example:
+    Examples:
         >>> print(sent("", "orders", None))
         None
     """
@@ -113,7 +113,7 @@ def sent(exchange: str, routing_key: str, properties: Properties | None) -> Prop
 def traceparent() -> str:
     """Return the header for the span that is running; empty if there is none.
 
-    Example:
+    Examples:
         >>> traceparent()
         ''
     """
@@ -126,7 +126,7 @@ def traceparent() -> str:
 def continued(parent: str, name: str) -> Generator[None]:
     """A block in the trace that `traceparent` returned, in a span if spans are on.
 
-    Example:
+    Examples:
         >>> with continued(traceparent(), "step"):
         ...     pass
     """
@@ -142,7 +142,7 @@ def continued(parent: str, name: str) -> Generator[None]:
 def processing(message: BaseMessage, queue: str) -> Generator[None]:
     """A block that handles a message of `queue`, in the trace of its publisher.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with connect(url) as connection, connection.channel() as channel:
         ...         queue = await channel.declare_queue(exclusive=True)
@@ -171,7 +171,7 @@ def processing(message: BaseMessage, queue: str) -> Generator[None]:
 def inject(headers: Table) -> None:
     """Add the context of the running code to the headers of a message that it sends.
 
-    Example:
+    Examples:
         >>> headers = {}
         >>> inject(headers)
         >>> headers  # no span is running
@@ -187,7 +187,7 @@ def inject(headers: Table) -> None:
 def extracted(headers: Mapping[str, object]) -> Generator[None]:
     """A block that runs in the context that the headers of a message bring.
 
-    Example:
+    Examples:
         >>> with extracted({"traceparent": "00-" + "a" * 32 + "-" + "b" * 16 + "-01"}):
         ...     pass  # spans that begin here are children of the sender's
     """

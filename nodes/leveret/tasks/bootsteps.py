@@ -142,7 +142,7 @@ def in_order(steps: Iterable[type[Step]]) -> list[type[Step]]:
     Raises:
         ImproperlyConfigured: they require each other.
 
-    Example:
+    Examples:
         >>> class First(Step): pass
         >>> class Second(Step): requires = (First,)
         >>> [step.__name__ for step in in_order([Second, First])]
@@ -168,7 +168,7 @@ class Blueprint:
     on_start: called before the first one begins. on_close, on_stopped: called before and after
     they end.
 
-    Example:
+    Examples:
         >>> class Lamp(StartStopStep):
         ...     def start(self, parent): print("lamp on,", parent)
         >>> Blueprint([Lamp]).apply("hare").start("hare")

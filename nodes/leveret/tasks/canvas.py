@@ -83,7 +83,7 @@ class _Several(Signature):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Run them here, one after the other; None if there is nothing to run."""
+        """Run the tasks in this process, one after the other. Return None if there are none."""
         return self.app.apply(self.clone(**options), args or (), kwargs)
 
     def _runs_here(self) -> bool:
@@ -96,11 +96,11 @@ class _Several(Signature):
 
 
 class chain(_Several):  # noqa: N801 - Celery's name
-    """Tasks one after the other: each gets the value of the one before.
+    """Tasks that run one after the other. Each gets the return value of the previous one.
 
-    `chain(a, b)` is `a | b`, so a group with a task after it becomes a chord.
+    `chain(a, b)` is the same as `a | b`. A group that is followed by a task becomes a chord.
 
-    Example:
+    Examples:
         >>> chain(signature("add", (2, 2)), signature("mul", (8,)))
         add(2, 2) | mul(8)
     """
@@ -144,7 +144,7 @@ class chain(_Several):  # noqa: N801 - Celery's name
         return steps
 
     def read_inner(self) -> None:
-        """Make signatures of those in it that are plain values."""
+        """Convert nested dictionaries to signatures."""
         self.tasks = signatures(self.tasks, self._app)
 
     def steps(self) -> list[Signature]:
@@ -159,11 +159,11 @@ class chain(_Several):  # noqa: N801 - Celery's name
 
 
 class group(_Several):  # noqa: N801 - Celery's name
-    """Tasks that are called at the same time; their result is the list of values.
+    """Tasks that run in parallel. The result is the list of their return values.
 
-    The members of a group within it are members like the others.
+    - `group inside a group is merged into the outer one.
 
-    Example:
+    Examples:
         >>> group(signature("add", (number, number)) for number in range(2))
         group(add(0, 0), add(1, 1))
     """
@@ -181,7 +181,7 @@ class group(_Several):  # noqa: N801 - Celery's name
         )
 
     def read_inner(self) -> None:
-        """Make signatures of those in it that are plain values."""
+        """Convert nested dictionaries to signatures."""
         self.tasks = signatures(self.tasks, self._app)
 
     @property
@@ -217,10 +217,10 @@ class group(_Several):  # noqa: N801 - Celery's name
         route_name: str | None = None,
         **options: Any,
     ) -> Any:
-        """Call all of them.
+        """Call all tasks of the group.
 
         Raises:
-            TypeError: there are callbacks, which could mean several things.
+            TypeError: you passed callbacks, which would be ambiguous. Use a chord.
         """
         if options.get("link") is not None:
             raise TypeError("Cannot add link to group: use a chord")
@@ -230,21 +230,21 @@ class group(_Several):  # noqa: N801 - Celery's name
 
     @also_named(sig="callback")
     def link(self, callback: Signature) -> Signature:
-        """Have a task called once, without a value, when the first member succeeds."""
+        """Add a task that is called once, without a value, when the first member succeeds."""
         return self.tasks[0].link(callback.clone().set(immutable=True))
 
     @also_named(sig="errback")
     def link_error(self, errback: Signature) -> tuple[Signature, ...]:
-        """Have a task called for each member that fails."""
+        """Add a task that is called for each member that fails."""
         return tuple(task.link_error(maybe_signature(errback, clone=True)) for task in self.tasks)
 
     def set_immutable(self, immutable: bool) -> None:  # noqa: FBT001 - as in Celery
-        """Have the members take further arguments, or not."""
+        """Set whether the members ignore further arguments."""
         for task in self.tasks:
             task.set_immutable(immutable)
 
     def skew(self, start: float = 1.0, stop: float | None = None, step: float = 1.0) -> group:
-        """Have each member run `step` seconds after the one before it, from `start` on."""
+        """Delay the first member by `start` seconds, and each further one by `step` more."""
         countdown = start
         for task in self.tasks:
             task.options["countdown"] = countdown
@@ -258,18 +258,18 @@ class group(_Several):  # noqa: N801 - Celery's name
 
 
 class chord(_Several):  # noqa: N801 - Celery's name
-    """A group, the header, and a task that gets the list of its values, the body.
+    """A group (the header), followed by a task (the body) that gets the group's results.
 
-    Without a body, call it with one: `chord(header)(body)`.
+    You can also pass the body in the call: `chord(header)(body)`.
 
-    Example:
+    Examples:
         >>> chord([signature("add", (1, 1))], signature("tsum"))
         chord([add(1, 1)], tsum())
     """
 
     subtask_type = "chord"
     body: Signature = within("kwargs", "body")
-    """What gets the values."""
+    """The task that gets the header's results."""
 
     def __init__(
         self,
@@ -305,7 +305,7 @@ class chord(_Several):  # noqa: N801 - Celery's name
         self.kwargs["header"] = header
 
     def read_inner(self) -> None:
-        """Make signatures of those in it that are plain values."""
+        """Convert nested dictionaries to signatures."""
         header = self.kwargs["header"]
         if isinstance(header, Mapping):
             header = header["kwargs"]["tasks"]
@@ -321,13 +321,13 @@ class chord(_Several):  # noqa: N801 - Celery's name
         return whole.apply_async(**options)
 
     def link(self, callback: Signature) -> Signature:
-        """Have a task called with the value of the body."""
+        """Add a task that is called with the body's return value."""
         return self.body.link(callback)
 
     def link_error(self, errback: Signature) -> Signature:
-        """Have a task called when the body fails, or does not run since the header failed.
+        """Add a task that is called if the body or the header fails.
 
-        With `task_allow_error_cb_on_chord_header` also for each member of the header that fails.
+        With `task_allow_error_cb_on_chord_header`, it is also called for each failed member.
         """
         of_all = self.app.conf.task_allow_error_cb_on_chord_header
         for task in self.tasks:
@@ -337,7 +337,7 @@ class chord(_Several):  # noqa: N801 - Celery's name
         return errback
 
     def set_immutable(self, immutable: bool) -> None:  # noqa: FBT001 - as in Celery
-        """Have the members of the header take further arguments, or not."""
+        """Set whether the header's members ignore further arguments."""
         for task in self.tasks:
             task.set_immutable(immutable)
 
@@ -421,7 +421,7 @@ class _Mapping(Signature):
         return _Values(super().__call__(*args, **kwargs))
 
     def read_inner(self) -> None:
-        """Make signatures of those in it that are plain values."""
+        """Convert nested dictionaries to signatures."""
         self.kwargs["task"] = maybe_signature(self.kwargs["task"], self._app)
 
 
@@ -453,7 +453,7 @@ class chunks(_Several):  # noqa: N801 - Celery's name
     read_inner = _Mapping.read_inner
 
     def group(self) -> group:
-        """The group that it comes to."""
+        """Return the group that has a task for each chunk."""
         values = iter(self.kwargs["it"])
         parts = iter(lambda: list(islice(values, self.kwargs["n"])), [])
         task = self.kwargs["task"]

@@ -113,7 +113,7 @@ class Configuration(MutableMapping[str, Any]):
     before_reading: called before a source is read, to which it may add. before_schedule: called
     before `beat_schedule` is read, to which it may add.
 
-    Example:
+    Examples:
         >>> conf = Configuration()
         >>> conf.update(task_serializer="json", result_expires=3600)
         >>> conf.result_expires
@@ -247,7 +247,7 @@ class Configuration(MutableMapping[str, Any]):
     def table(self, *, with_defaults: bool = False, censored: bool = True) -> dict[str, object]:
         """Return the settings for people: what is secret is masked.
 
-        Example:
+        Examples:
             >>> conf = Configuration()
             >>> conf.broker_url = "amqp://ann:geheim@localhost//"
             >>> conf.table()

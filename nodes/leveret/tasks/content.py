@@ -191,7 +191,7 @@ _BY_TYPE: Final[dict[str, Serializer]] = {}
 def register(serializer: Serializer) -> None:
     """Make a serializer known by its name and its content type.
 
-    Example:
+    Examples:
         >>> register(Serializer("loud", "text/loud", "utf-8",
         ...                     lambda value: str(value).upper().encode(), bytes.decode))
         >>> encode("hare", "loud").body

@@ -15,7 +15,7 @@ _FIELDS: Final = frozenset(one.name for one in fields(Request))
 class Context(Request):
     """A call with any attributes; those that no call has are its headers.
 
-    Example:
+    Examples:
         >>> call = Context(id="1", customer="hare")
         >>> call.id, call.customer, call.get("colour", "brown")
         ('1', 'hare', 'brown')

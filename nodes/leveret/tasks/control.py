@@ -50,7 +50,7 @@ def stamps_of(written: Any) -> dict[str, Any]:
     Raises:
         ImproperlyConfigured: they stand otherwise.
 
-    Example:
+    Examples:
         >>> stamps_of(["customer=hare", "customer=fox"])
         {'customer': ['hare', 'fox']}
     """

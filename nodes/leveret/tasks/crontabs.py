@@ -55,7 +55,7 @@ class ParseException(InvalidSchedule):
 class crontab_parser:  # noqa: N801 - Celery's name
     """Turns a field of a crontab into numbers: `max_` of them, beginning with `min_`.
 
-    Example:
+    Examples:
         >>> sorted(crontab_parser(24).parse("22-2,8-12/2"))
         [0, 1, 2, 8, 10, 12, 22, 23]
     """

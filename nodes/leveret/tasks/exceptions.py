@@ -50,15 +50,15 @@ class CDeprecationWarning(DeprecationWarning):
 
 
 class CeleryError(Exception):
-    """The base of what this library raises, by the name that programs catch."""
+    """The base class of this library's errors."""
 
 
 class ImproperlyConfigured(CeleryError):
-    """A setting, a URL or an option is not as it has to be; the text says which and how."""
+    """A setting, a URL or an option is invalid. The message says which, and why."""
 
 
 class OperationalError(CeleryError):
-    """The broker did not take the call in time: whether the task runs is not known."""
+    """The broker didn't confirm the call in time. The task may or may not run."""
 
 
 class TimeoutError(CeleryError, builtins.TimeoutError):  # noqa: A001 - Celery's name
@@ -66,11 +66,11 @@ class TimeoutError(CeleryError, builtins.TimeoutError):  # noqa: A001 - Celery's
 
 
 class SecurityError(CeleryError):
-    """A message is not signed by somebody who is trusted."""
+    """A message has no signature of a trusted sender."""
 
 
 class TaskError(CeleryError):
-    """The base of what is wrong with a task."""
+    """The base class of errors about a task."""
 
 
 class NotRegistered(KeyError, CeleryError):
@@ -81,7 +81,7 @@ class NotRegistered(KeyError, CeleryError):
 
 
 class QueueNotFound(KeyError, CeleryError):
-    """The queue is not in `task_queues`, and missing ones are not to be made."""
+    """The queue isn't in `task_queues`, and `task_create_missing_queues` is off."""
 
     def __str__(self) -> str:
         return str(self.args[0]) if self.args else "no such queue"
@@ -104,7 +104,7 @@ class IncompleteStream(TaskError):
 
 
 class DuplicateTaskError(TaskError):
-    """A task with the same key waits or runs: `task_id` is its id."""
+    """A task with the same key is waiting or running. `task_id` is its ID."""
 
     def __init__(self, task_id: str) -> None:
         super().__init__(task_id)
@@ -115,7 +115,7 @@ class DuplicateTaskError(TaskError):
 
 
 class MaxRetriesExceededError(TaskError):
-    """The task has been tried as often as it may."""
+    """The task has used up its retries."""
 
     def __init__(self, *args: object, task_args: object = (), task_kwargs: object = None) -> None:
         super().__init__(*args)
@@ -124,7 +124,7 @@ class MaxRetriesExceededError(TaskError):
 
 
 class TaskRevokedError(TaskError):
-    """The task was revoked, or its time has passed."""
+    """The task was revoked, or has expired."""
 
 
 class ChordError(TaskError):
@@ -153,7 +153,7 @@ class BackendStoreError(BackendError):
 
 
 class SoftTimeLimitExceeded(Exception):
-    """Raised within the task when its soft time limit is over: it may tidy up."""
+    """Raised inside a task at its soft time limit, so that it can clean up."""
 
     def __str__(self) -> str:
         return f"SoftTimeLimitExceeded{self.args!r}"
@@ -167,7 +167,7 @@ class TimeLimitExceeded(Exception):
 
 
 class WorkerLostError(Exception):
-    """The process that ran the task is gone."""
+    """The process that ran the task has died."""
 
 
 class Terminated(Exception):
@@ -191,15 +191,15 @@ class CeleryCommandException(click.ClickException):
 
 
 class TaskPredicate(CeleryError):
-    """The base of what a task raises to tell its worker something; no failure."""
+    """The base class of exceptions with which a task instructs its worker."""
 
 
 class Ignore(TaskPredicate):
-    """The task keeps its state as it is: nothing is stored."""
+    """Raise this to end a task without storing a state."""
 
 
 class Reject(TaskPredicate):
-    """The message is rejected: requeued, or dead-lettered if its queue says so."""
+    """Raise this to reject the task's message, which is then requeued or dead-lettered."""
 
     def __init__(self, reason: object = None, requeue: bool = False) -> None:  # noqa: FBT001, FBT002
         super().__init__(reason, requeue)
@@ -211,10 +211,7 @@ class Reject(TaskPredicate):
 
 
 class Retry(TaskPredicate):
-    """The task is to run again; made by `Task.retry`.
-
-    when: seconds from now, or a time.
-    """
+    """Raised by `Task.retry`, to run the task again. `when` is a delay in seconds, or a time."""
 
     def __init__(
         self,

@@ -36,7 +36,7 @@ def process_mark() -> str:
 def new_id() -> str:
     """Return the id of a call that is made now.
 
-    Example:
+    Examples:
         >>> new_id() != new_id()
         True
         >>> new_id()[-12:] == process_mark()
@@ -52,7 +52,7 @@ def new_id() -> str:
 def called_at(task_id: str) -> float | None:
     """Return when a task was called, in seconds since 1970; None if its id does not tell.
 
-    Example:
+    Examples:
         >>> abs(called_at(new_id()) - time.time()) < 60
         True
         >>> called_at("order-7") is None

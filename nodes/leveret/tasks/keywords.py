@@ -13,7 +13,7 @@ R = TypeVar("R")
 def also_named(**ours: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Let a function take keyword arguments by other names.
 
-    Example:
+    Examples:
         >>> @also_named(it="values")
         ... def total(values):
         ...     return sum(values)

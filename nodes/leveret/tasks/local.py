@@ -12,7 +12,7 @@ from .current import Current
 class Proxy(Current):
     """Stands for what a function returns, which it calls for each use.
 
-    Example:
+    Examples:
         >>> Proxy(str.upper, ("hare",)).lower()
         'hare'
     """

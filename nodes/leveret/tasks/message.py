@@ -85,7 +85,7 @@ _OTHER_NAMES: Final = {
 class Moment(str):
     """A time as a task finds it in its call: text, as with Celery, which computes as a datetime.
 
-    Example:
+    Examples:
         >>> Moment("2030-01-01T12:00:00+00:00") - datetime(2030, 1, 1, tzinfo=UTC)
         datetime.timedelta(seconds=43200)
     """

@@ -17,7 +17,7 @@ def per_second(rate: object) -> float:
     Raises:
         ImproperlyConfigured: it is no rate.
 
-    Example:
+    Examples:
         >>> per_second("30/m"), per_second(2), per_second(None)
         (0.5, 2.0, 0.0)
     """

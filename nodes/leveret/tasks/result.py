@@ -51,13 +51,13 @@ INTERVAL_S: Final = 0.5
 
 
 class AsyncResult(ResultBase, Generic[T]):
-    """The state and the value of one task.
+    """The state and the return value of one task.
 
-    parent: the result of the task before, in a chain. backend, task_name: Celery's.
+    In a chain, `parent` is the result of the previous task.
     """
 
     ignored = False
-    """Whether nothing comes, since the task ignores its result."""
+    """Whether the task ignores its result, so that none will arrive."""
 
     def __init__(
         self,
@@ -109,15 +109,15 @@ class AsyncResult(ResultBase, Generic[T]):
         return {**meta.to_wire(), "result": value_of(meta), "date_done": meta.date_done}
 
     def exists(self) -> bool:
-        """Whether anything is known of the task.
+        """Return whether a state is stored for the task.
 
-        A task that waits is known if `task_track_called` is on; else it may never have been called.
+        - `waiting task has a state only if `task_track_called` is on.
         """
         return bool(self._meta.history)
 
     @property
     def state(self) -> str:
-        """One of `states`, or one of the program's own."""
+        """The task's state: one of `states`, or a custom one."""
         return self._meta.status
 
     status = state
@@ -128,27 +128,27 @@ class AsyncResult(ResultBase, Generic[T]):
         return self._meta.history
 
     def ready(self) -> bool:
-        """Whether the task is over."""
+        """Return whether the task has finished."""
         return self._meta.is_ready
 
     def successful(self) -> bool:
-        """Whether it gave a value."""
+        """Return whether the task has succeeded."""
         return self.state == states.SUCCESS
 
     def failed(self) -> bool:
-        """Whether it raised."""
+        """Return whether the task has failed."""
         return self.state == states.FAILURE
 
     @property
     def result(self) -> T | BaseException | None:
-        """The value; the exception; what `update_state` said; None if nothing has come."""
+        """The return value, the exception, the `meta` of `update_state`, or None."""
         return cast("T | BaseException | None", value_of(self._meta))
 
     info = result
 
     @property
     def traceback(self) -> str | None:
-        """Where the task raised."""
+        """The traceback, if the task has failed."""
         return self._meta.traceback
 
     def __getattr__(self, name: str) -> Any:
@@ -159,12 +159,12 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def date_done(self) -> datetime | None:
-        """When it ended."""
+        """The time at which the task finished."""
         return self._meta.date_done
 
     @property
     def children(self) -> list[AnyResult]:
-        """The results of what the task called."""
+        """The results of the tasks that this task has called."""
         return [result_from_tuple(child, self.app) for child in self._meta.children]
 
     # Waiting
@@ -181,16 +181,19 @@ class AsyncResult(ResultBase, Generic[T]):
         on_interval: Callable[[], object] | None = None,
         **_: object,
     ) -> T:
-        """Wait for the value; None at once if the task ignores its result.
+        """Wait for the task, and return its value. Return None at once if it ignores its result.
 
-        propagate: raise what the task raised; else return it. on_message: called with the state
-        that is known and with each that comes, maybe by a thread of ours. on_interval: called every
-        `interval` seconds meanwhile. Celery's other options are accepted and have no effect.
+        - `timeout`: how many seconds to wait.
+        - `propagate`: raise the task's exception, instead of returning it.
+        - `on_message`: called with the current state and each new one, possibly in another thread.
+        - `on_interval`: called every `interval` seconds during the wait.
+
+        Celery's other options are accepted, but have no effect.
 
         Raises:
-            TimeoutError: it did not come within `timeout` seconds.
-            BackendGetMetaError: it came and was forgotten, and the broker keeps none.
-            RuntimeError: called within a task.
+            TimeoutError: the result didn't arrive in time.
+            BackendGetMetaError: the result was forgotten, and the broker doesn't store results.
+            RuntimeError: you called this inside a task.
         """
         if self.ignored:
             return cast("T", None)
@@ -279,7 +282,7 @@ class AsyncResult(ResultBase, Generic[T]):
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
         callback: Callable[[str, Any], None] | None = None,
     ) -> Any:
-        """Raise what the task raised, if it has; return what is known of its value."""
+        """Raise the task's exception if it has failed. Otherwise, return its current result."""
         meta = self._meta
         if propagate and meta.status in states.PROPAGATE_STATES:
             self._outcome(meta, propagate=True)
@@ -291,7 +294,7 @@ class AsyncResult(ResultBase, Generic[T]):
     maybe_reraise = maybe_throw
 
     def forget(self) -> None:
-        """Drop what is known here of the task, and of those before it."""
+        """Drop this result and its parents from the process's memory."""
         self.app.forget_result(self.id)
         if self.parent is not None:
             self.parent.forget()
@@ -308,14 +311,14 @@ class AsyncResult(ResultBase, Generic[T]):
         wait: bool = False,  # noqa: FBT001, FBT002
         timeout: float | None = None,
     ) -> None:
-        """Do so with all tasks that have one of these stamps."""
+        """Revoke all tasks that have one of these stamps."""
         said = control_options(connection, signal, timeout, wait=wait)
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, **said)
 
     def then(
         self, callback: Callable[[AsyncResult[T]], object], *_: object, **__: object
     ) -> AsyncResult[T]:
-        """Have `callback` called with this result when the task is over, in a thread of ours."""
+        """Call `callback` with this result when the task has finished, in a background thread."""
 
         def call(done: Future[Meta]) -> None:
             if done.exception() is not None:
@@ -330,7 +333,7 @@ class AsyncResult(ResultBase, Generic[T]):
     # The tree
 
     def as_tuple(self) -> tuple[Any, None]:
-        """Return it as plain values: itself, the one before, no members."""
+        """Return the result and its parent as plain values that can be serialized."""
         return ((self.id, self.parent.as_tuple() if self.parent is not None else None), None)
 
     def as_list(self) -> list[str]:
@@ -338,9 +341,9 @@ class AsyncResult(ResultBase, Generic[T]):
         return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
 
     def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
-        """Yield each result that came of this one, after the one that it came of.
+        """Yield this result and its descendants, each with its parent.
 
-        Celery's option `intermediate` is taken: what there is comes, also while others run.
+        Celery's option `intermediate` is accepted, but running tasks are always included.
         """
         stack: list[tuple[AnyResult | None, AnyResult]] = [(None, self)]
         while stack:
@@ -375,15 +378,15 @@ class ResultSet(ResultBase, Generic[T]):
     __hash__ = None  # type: ignore[assignment]
 
     def add(self, result: AnyResult) -> None:
-        """Have one more; one that is there stays once."""
+        """Add a result, unless the set already has it."""
         if result not in self.results:
             self.results.append(result)
 
     def remove(self, result: AnyResult | str) -> None:
-        """Have it no longer.
+        """Remove a result.
 
         Raises:
-            KeyError: it is not there.
+            KeyError: the set doesn't have it.
         """
         try:
             self.results.remove(result)  # type: ignore[arg-type]  # a result equals its id
@@ -391,33 +394,33 @@ class ResultSet(ResultBase, Generic[T]):
             raise KeyError(result) from None
 
     def discard(self, result: AnyResult | str) -> None:
-        """Have it no longer."""
+        """Remove a result, if the set has it."""
         if result in self.results:
             self.remove(result)
 
     def update(self, results: Iterable[AnyResult]) -> None:
-        """Have more; those that are there stay once."""
+        """Add the results that the set doesn't have yet."""
         for result in results:
             self.add(result)
 
     def clear(self) -> None:
-        """Have none."""
+        """Remove all results."""
         self.results.clear()
 
     def ready(self) -> bool:
-        """Whether all are over."""
+        """Return whether all tasks have finished."""
         return all(result.ready() for result in self.results)
 
     def waiting(self) -> bool:
-        """Whether one is not over."""
+        """Return whether any task hasn't finished."""
         return not self.ready()
 
     def successful(self) -> bool:
-        """Whether all gave a value."""
+        """Return whether all tasks have succeeded."""
         return all(result.successful() for result in self.results)
 
     def failed(self) -> bool:
-        """Whether one raised."""
+        """Return whether any task has failed."""
         return any(result.failed() for result in self.results)
 
     def _failed_join_report(self) -> Iterator[AnyResult]:
@@ -425,7 +428,7 @@ class ResultSet(ResultBase, Generic[T]):
         return (result for result in self.results if result.failed())
 
     def completed_count(self) -> int:
-        """How many gave a value."""
+        """Return how many tasks have succeeded."""
         return sum(result.successful() for result in self.results)
 
     def get(
@@ -440,12 +443,11 @@ class ResultSet(ResultBase, Generic[T]):
         on_interval: Callable[[], object] | None = None,
         **_: object,
     ) -> list[T]:
-        """Wait for all values, in the order of the calls.
-
-        timeout: seconds for all of them together.
+        """Wait for all tasks, and return their values in the order of the calls.
 
         Raises:
-            TimeoutError: not all came in time. Exception: what the first one that failed raised.
+            TimeoutError: they didn't all finish within `timeout` seconds.
+            Exception: the exception of the first task that failed.
         """
         check_may_wait(is_forbidden=disable_sync_subtasks)
         deadline = None if timeout is None else time.monotonic() + timeout
@@ -502,7 +504,7 @@ class ResultSet(ResultBase, Generic[T]):
         callback: Callable[[str, Any], None] | None = None,
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
     ) -> None:
-        """Raise what the first one that failed raised."""
+        """Raise the exception of the first task that failed, if any."""
         if propagate and self.parent is not None:
             self.parent.maybe_throw()  # the cause, if the members didn't run
         for result in self.results:
@@ -511,7 +513,7 @@ class ResultSet(ResultBase, Generic[T]):
     maybe_reraise = maybe_throw
 
     def forget(self) -> None:
-        """Drop what is known here of all of them."""
+        """Drop all these results from the process's memory."""
         for result in self.results:
             result.forget()
 
@@ -556,14 +558,14 @@ class GroupResult(ResultSet[T]):
         return self.results
 
     def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
-        """Yield it, then its members with what came of them."""
+        """Yield this result, then its members and their descendants."""
         yield None, self
         for result in self.results:
             for parent, node in result.iterdeps():
                 yield parent or self, node
 
     def save(self, backend: Any = None) -> None:
-        """Have the broker keep which results it has, for `restore` by any process."""
+        """Store the list of members in the broker, so that any process can `restore` it."""
         (backend or self.app.broker_backend).save_group(self.id, self)
 
     @classmethod
@@ -585,17 +587,17 @@ class GroupResult(ResultSet[T]):
         (backend or self.app.broker_backend).delete_group(self.id)
 
     def as_tuple(self) -> tuple[Any, list[Any]]:
-        """Return it as plain values: itself, the one before, the members."""
+        """Return the result, its parent and its members as plain values."""
         parent = self.parent.as_tuple() if self.parent is not None else None
         return (self.id, parent), [result.as_tuple() for result in self.results]
 
     def as_list(self) -> list[str]:
-        """Return its id, and those of what was before it."""
+        """Return the IDs of this result and its parents."""
         return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
 
 
 class EagerResult(AsyncResult[T]):
-    """The result of a task that ran where it was called."""
+    """The result of a task that ran in the calling process."""
 
     @also_named(value="ret_value")
     def __init__(
@@ -612,7 +614,7 @@ class EagerResult(AsyncResult[T]):
 
     @property
     def app(self) -> App:  # type: ignore[override]  # the others have it from the start
-        """The current one."""
+        """The current app."""
         return cast("App", current_app())
 
     @property
@@ -653,10 +655,10 @@ class EagerResult(AsyncResult[T]):
         return True
 
     def forget(self) -> None:
-        """There is nothing to drop."""
+        """Do nothing, because nothing is stored."""
 
     def revoke(self, *_: object, **__: object) -> None:
-        """It is too late."""
+        """Do nothing, because the task has already run."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         told = self._told

@@ -35,7 +35,7 @@ class ResultBase:
 
     @property
     def backend(self) -> Any:
-        """Where its app's results are kept."""
+        """The app's result store."""
         return cast("Any", self.app).backend
 
     def _calls(self) -> str | list[str]:
@@ -51,19 +51,19 @@ class ResultBase:
         timeout: float | None = None,
         **options: Any,
     ) -> None:
-        """Have none of its tasks run; end those that do, if `terminate`.
+        """Prevent the tasks from running. With `terminate`, also stop those that are running.
 
-        wait: for workers to answer.
+        With `wait`, the call waits for the workers' replies.
         """
         said = control_options(connection, signal, timeout, wait=wait)
         self.app.control.revoke(self._calls(), terminate=terminate, **{**said, **options})
 
     def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
-        """Yield each result that came of this one, after its parent."""
+        """Yield this result and its descendants, each with its parent."""
         raise NotImplementedError
 
     def build_graph(self, *_: object, **__: object) -> DependencyGraph:
-        """Return which results came of which."""
+        """Return the graph of this result and its descendants."""
         graph = DependencyGraph()
         for parent, node in self.iterdeps():
             graph.add_arc(node)
@@ -73,18 +73,18 @@ class ResultBase:
 
     @property
     def graph(self) -> DependencyGraph:
-        """Which results came of which."""
+        """The graph of this result and its descendants."""
         return self.build_graph()
 
     def get_leaf(self) -> Any:
-        """Return the value of the last task that came of this one."""
+        """Return the value of the last descendant."""
         value = None
         for _, node in self.iterdeps():
             value = node.get()
         return value
 
     def collect(self, *_: object, **options: Any) -> Iterator[tuple[AnyResult, Any]]:
-        """Yield each result that came of this one, with its value, which is waited for."""
+        """Yield this result and each descendant with its value, waiting for each."""
         for _parent, node in self.iterdeps():
             yield node, node.get(**options)
 

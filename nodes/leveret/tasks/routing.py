@@ -54,7 +54,7 @@ class Exchange(_Entity):
     delivery_mode: taken, but a task's message is persistent unless the task or the setting
     `task_default_delivery_mode` says otherwise.
 
-    Example:
+    Examples:
         >>> Exchange("media", type="topic").type
         'topic'
     """
@@ -111,7 +111,7 @@ class Queue(_Entity):
     exchange: may be given by its name. routing_key: of its binding, and of what is sent to it
     through a topic exchange. message_ttl, expires: in seconds.
 
-    Example:
+    Examples:
         >>> Queue("hipri", Exchange("hipri"), routing_key="hipri").name
         'hipri'
     """
@@ -187,7 +187,7 @@ class Queue(_Entity):
 class Broadcast(Queue):
     """A queue of which every worker has its own: each of them runs the task.
 
-    Example:
+    Examples:
         >>> Broadcast("reload").exchange.type
         'fanout'
     """

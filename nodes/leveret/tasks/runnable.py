@@ -42,7 +42,7 @@ class Runnable(Generic[P, R, T]):
     name: str = ""
     abstract: ClassVar[bool] = True
     typing: bool = True
-    """Arguments are checked when the task is called, and not first by its worker."""
+    """Whether a call checks its arguments before it is sent."""
 
     max_retries: int | None = 3
     default_retry_delay: float = 180.0
@@ -53,23 +53,25 @@ class Runnable(Generic[P, R, T]):
     retry_backoff_max: float = 600.0
     retry_jitter: bool = True
     throws: tuple[type[BaseException], ...] = ()
-    """Failures that are expected: they are told without a traceback."""
+    """Expected exceptions, which are logged without a traceback."""
 
     acks_late: bool | None = None
-    """The message is done with when the task has ended; None: by `task_acks_late`."""
+    """Acknowledge the message after the task has run. None means `task_acks_late`."""
     acks_on_failure: bool | None = None
-    """If not, the message of a failure is rejected, for a dead-letter exchange; None: by
-    `task_acks_on_failure`, or else by `acks_on_failure_or_timeout`."""
+    """If False, the message of a failed task is rejected, and may be dead-lettered.
+
+    None means `task_acks_on_failure`, or else `acks_on_failure_or_timeout`.
+    """
     acks_on_timeout: bool | None = None
-    """If not, a task that came to its time limit runs again; None: likewise."""
+    """If False, a task that reaches its time limit runs again. None means the setting."""
     acks_on_failure_or_timeout: bool | None = None
-    """Says both; None: by `task_acks_on_failure_or_timeout`."""
+    """The default for both options. None means `task_acks_on_failure_or_timeout`."""
     reject_on_worker_lost: bool | None = None
-    """It runs again when its process died; None: by `task_reject_on_worker_lost`."""
+    """Run the task again if its process dies. None means `task_reject_on_worker_lost`."""
     send_events: bool = True
-    """Monitors hear of its calls, if the worker sends events."""
+    """Whether a worker that sends events also sends them for this task."""
     track_called: bool | None = None
-    """Its results tell that it waits, from the call on; None: by `task_track_called`."""
+    """Record each call while it is waiting. None means `task_track_called`."""
     track_started: bool | None = None
     ignore_result: bool | None = None
     store_errors_even_if_ignored: bool | None = None
@@ -93,26 +95,30 @@ class Runnable(Generic[P, R, T]):
     exchange: Any = None
     routing_key: str | None = None
     pool: str | None = None
-    """Where a function runs: "threads" or "processes"; None: as its worker has it."""
+    """Where the task runs: "threads" or "processes". None means the worker's pool."""
 
     pydantic: bool = False
-    """Arguments that are annotated with a model are validated, and a model that it returns is told
-    as plain values. `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs` say how."""
+    """Validate arguments that are annotated with a model, and serialize a returned model.
+
+    See also `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs`.
+    """
 
     unique: Any = False
-    """One of a key waits or runs at a time, and who calls another one gets the result of that.
-    True: calls with the same arguments are the same. A name, or several: those arguments decide. A
-    function of the arguments: what it returns does; None: this call has no key."""
+    """Allow only one waiting or running call for each key. A duplicate gets the first's result.
+
+    With True, the key consists of all arguments. With one or more names, it consists of these
+    arguments. A function gets the arguments and returns the key, or None for a call without a key.
+    """
     unique_for: float = 86_400.0
-    """Seconds after which a key is free, whatever became of its task."""
+    """Seconds after which a key is released, even if its task hasn't finished."""
     raise_on_duplicate: bool = False
-    """Who calls another one gets a DuplicateTaskError."""
+    """Whether a duplicate call raises `DuplicateTaskError`."""
     at_most: int | None = None
-    """How many run at a time in all workers together."""
+    """How many calls may run at a time, in all workers together."""
     cluster_rate_limit: str | float | None = None
-    """How many begin in a time in all workers together: `100/m`."""
+    """How often the task may start, in all workers together, such as `100/m`."""
     limit_by: Any = None
-    """The two limits are for each key by itself, of which it says as much as `unique` does."""
+    """Apply `at_most` and `cluster_rate_limit` for each key. Keys are given as for `unique`."""
 
     MaxRetriesExceededError: ClassVar[type[MaxRetriesExceededError]] = MaxRetriesExceededError
     OperationalError: ClassVar[type[OperationalError]] = OperationalError
@@ -126,14 +132,14 @@ class Runnable(Generic[P, R, T]):
     """How many arguments, and which keywords, the last valid call had."""
 
     run: Any
-    """What the task is for; a class of its own has it as a method."""
+    """The task's function. In a task class, define it as a method."""
 
     def __init__(self) -> None:
         if not self.name:
             self.name = f"{type(self).__module__}.{type(self).__name__}"
 
     def shadow_name(self, args: Any, kwargs: Any, options: Any) -> str | None:
-        """Return another name for a call, which logs and monitors show; None: its own."""
+        """Return the name that logs and monitors show for a call, or None for the task's name."""
 
     @property
     def is_async(self) -> bool:
@@ -231,7 +237,7 @@ class Runnable(Generic[P, R, T]):
 
     @property
     def request(self) -> message.Request:
-        """The call that runs now."""
+        """The context of the running call, such as its ID and its number of retries."""
         now = running.get()
         if now is not None and now[0] is self:
             return now[1]
@@ -253,14 +259,14 @@ class Runnable(Generic[P, R, T]):
         max_retries: int | None = None,
         **options: Any,
     ) -> Retry:
-        """Have this call run again: `raise self.retry(exc=error, countdown=10)`.
+        """Run this call again later: `raise self.retry(exc=error, countdown=10)`.
 
-        The broker holds it back meanwhile. The next run has the same id; its worker sends it when
-        this run has ended, so that there is always one of them.
+        The retry has the same ID, and waits in the broker. The worker sends it after this attempt
+        has ended, so that two attempts never overlap.
 
         Raises:
-            Retry: that is how the worker hears of it. MaxRetriesExceededError, or `exc` if it is
-            given: the task has run as often as it may.
+            Retry: always, unless the retries are used up. It tells the worker to retry.
+            MaxRetriesExceededError: the retries are used up. If you pass `exc`, that is raised.
         """
         request = self.request
         most = self.max_retries if max_retries is None else max_retries
@@ -352,16 +358,16 @@ class Runnable(Generic[P, R, T]):
             request.tell(state or "PROGRESS", meta)
 
     def progress(self, done: float, of: float | None = None, **more: Any) -> None:
-        """Tell the caller, and `leveret events`, how much of the work is done."""
+        """Report to the caller and to `leveret events` how much of the work is done."""
         self.update_state(state="PROGRESS", meta={"current": done, "total": of, **more})
 
     def send_event(
         self, type_: str, /, *, retry: object = None, retry_policy: object = None, **fields: Any
     ) -> None:
-        """Tell monitors something of this call: `send_event("task-fed", hares=3)`; in a worker.
+        """Send a custom event from a running task: `send_event("task-fed", hares=3)`.
 
         Raises:
-            TypeError, ValueError: a field has no form in JSON.
+            TypeError: a field can't be encoded as JSON. This may also be a `ValueError`.
         """
         del retry, retry_policy  # Celery's; it is sent once there is a connection
         request = self.request
@@ -372,25 +378,25 @@ class Runnable(Generic[P, R, T]):
     # Hooks
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Called before a worker runs it."""
+        """Called in the worker before the task runs."""
 
     def on_success(self, retval: T, task_id: str, args: Any, kwargs: Any) -> None:
-        """Called when it gave a value."""
+        """Called when the task has returned a value."""
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
-        """Called when it raised."""
+        """Called when the task has failed."""
 
     def on_retry(
         self, exc: BaseException | None, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
-        """Called when it is to run again."""
+        """Called when the task will be retried."""
 
     def after_return(
         self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
-        """Called when it has ended in any way."""
+        """Called when the task has ended, whatever its outcome."""
 
 
 _IN_A_REQUEST: Final = {

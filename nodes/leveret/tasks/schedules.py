@@ -63,7 +63,7 @@ class BaseSchedule:
 
     nowfun: the clock of this schedule; without it, the current time is used.
 
-    Example:
+    Examples:
         >>> class OnTheHour(BaseSchedule):
         ...     def next_after(self, moment):
         ...         return moment.replace(minute=0, second=0, microsecond=0) + timedelta(hours=1)
@@ -146,7 +146,7 @@ class BaseSchedule:
 class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     """Every so many seconds, or a `timedelta`; the moments are multiples since 1970, in UTC.
 
-    Example:
+    Examples:
         >>> schedule(30).next_after(datetime(2030, 1, 1, 12, 0, 31, tzinfo=UTC)).second
         0
     """
@@ -220,7 +220,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
     A time that a change of the clocks leaves out comes when the clocks have changed, and one that
     it repeats comes once, unless it is every hour.
 
-    Example:
+    Examples:
         >>> nightly = crontab(hour=7, minute=30, day_of_week="mon-fri")
         >>> nightly.next_after(datetime(2030, 1, 5, tzinfo=UTC)).isoformat()
         '2030-01-07T07:30:00+00:00'
@@ -470,7 +470,7 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
     Raises:
         ImproperlyConfigured: it is one of the program's own.
 
-    Example:
+    Examples:
         >>> to_wire(crontab(minute=30))
         {'crontab': ['30', '*', '*', '*', '*'], 'tz': None}
     """
@@ -502,7 +502,7 @@ def from_wire(told: Mapping[str, Any]) -> BaseSchedule:
     Raises:
         KeyError, ValueError, ImproperlyConfigured: it is none.
 
-    Example:
+    Examples:
         >>> from_wire(to_wire(schedule(30)))
         <every 30 s>
     """

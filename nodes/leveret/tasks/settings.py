@@ -343,7 +343,7 @@ def known_name(written: str) -> str | None:
 def likely_meant(written: str) -> str | None:
     """Return the setting of which an unknown name is probably a misspelling.
 
-    Example:
+    Examples:
         >>> likely_meant("task_serialiser"), likely_meant("TIME_ZONE")
         ('task_serializer', None)
     """

@@ -47,7 +47,7 @@ class _Connection(NamedTuple):
 class Signal:
     """Something that happens, and who wants to hear of it.
 
-    Example:
+    Examples:
         >>> moved = Signal("moved")
         >>> @moved.connect(sender="hare")
         ... def told(sender: str, *, to: str, **_: object) -> str:
@@ -165,7 +165,7 @@ class Signal:
 class Once(Signal):
     """A signal of an app's start: each handler is called once, and may end the start by raising.
 
-    Example:
+    Examples:
         >>> ready = Once("ready")
         >>> _ = ready.connect(lambda sender: print(sender))
         >>> _ = ready.send("farm"), ready.send("farm")

@@ -74,7 +74,7 @@ class Caller(Endpoint):
     def apply(
         self, task: Signature, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        """Run a signature here, as workers would; return its result, None if there is nothing."""
+        """Run the call and its callbacks in this process."""
 
     @abstractmethod
     def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
@@ -117,11 +117,12 @@ def within(place: str, name: str) -> Any:
 
 
 class Signature(dict[str, Any]):
-    """One task's call to be. Made by `Task.s`, `Task.si`, `Task.signature` or `signature`.
+    """A call of a task that hasn't been made yet: its name, arguments and options.
 
-    task: a name, a task, or a dictionary that tells all of it.
+    Create one with `Task.s`, `Task.si`, `Task.signature` or `signature`. `task` is a task, its
+    name, or a signature's dictionary.
 
-    Example:
+    Examples:
         >>> from leveret.tasks import App
         >>> app = App("farm")
         >>> @app.task
@@ -140,9 +141,9 @@ class Signature(dict[str, Any]):
     """The task's name."""
     name: str = item("task")
     args: tuple[Any, ...] = item("args", tuple)
-    """The arguments by place."""
+    """The positional arguments."""
     kwargs: dict[str, Any] = item("kwargs")
-    """The arguments by name."""
+    """The keyword arguments."""
     options: dict[str, Any] = item("options")
     """The options of the call, as `apply_async` takes them."""
     immutable: bool = item("immutable", bool)
@@ -184,7 +185,7 @@ class Signature(dict[str, Any]):
 
     @classmethod
     def from_dict(cls, told: Mapping[str, Any], app: Caller | None = None) -> Signature:
-        """Return the signature that plain values tell, of one task or of several."""
+        """Create a signature, chain, group or chord from its dictionary."""
         return signature(told, app=app)
 
     @classmethod
@@ -199,13 +200,13 @@ class Signature(dict[str, Any]):
         return register
 
     def read_inner(self) -> None:
-        """Make signatures of those in it that are plain values."""
+        """Convert nested dictionaries to signatures."""
 
     # What it holds
 
     @property
     def app(self) -> App:
-        """The app that it is called by."""
+        """The app that sends the call."""
         if self._app is None:
             self._app = current_app()
         found: App = self._app
@@ -245,7 +246,7 @@ class Signature(dict[str, Any]):
         return copy
 
     def take(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> None:
-        """Have more arguments, in front of the others, unless it takes none."""
+        """Prepend arguments, unless the signature is immutable."""
         if (args or kwargs) and not self.immutable:
             self["args"] = (*(args or ()), *self.args)
             self["kwargs"] = {**self.kwargs, **(kwargs or {})}
@@ -264,9 +265,9 @@ class Signature(dict[str, Any]):
         append_stamps: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         **headers: Any,
     ) -> None:
-        """Have marks travel with all tasks in it, as `customer="hare"`; see `stamps`.
+        """Add stamps, such as `customer="hare"`, to all tasks of the signature.
 
-        visitor: has the methods of `StampingVisitor`, and chooses further ones.
+        - ``visitor` with the methods of `StampingVisitor` can add further stamps.
         """
         _stampers[-1](self, visitor, headers, append=append_stamps)
 
@@ -286,7 +287,7 @@ class Signature(dict[str, Any]):
         return self
 
     def set_immutable(self, immutable: bool) -> None:  # noqa: FBT001 - as in Celery
-        """Have it take further arguments, or not."""
+        """Set whether the signature ignores further arguments."""
         self["immutable"] = immutable
 
     def replace(
@@ -295,7 +296,7 @@ class Signature(dict[str, Any]):
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> Self:
-        """Return a copy in which what is given stands in place of what was there."""
+        """Return a copy with other arguments or options."""
         copy = self.clone()
         if args is not None:
             copy["args"] = tuple(args)
@@ -306,12 +307,12 @@ class Signature(dict[str, Any]):
         return copy
 
     def link(self, callback: Signature) -> Signature:
-        """Have a task called with the value when this one succeeds; return that."""
+        """Add a task that is called with this one's return value, and return the added task."""
         self.append_to_list_option("link", callback)
         return callback
 
     def link_error(self, errback: Signature) -> Any:
-        """Have a task called when this one fails; return that."""
+        """Add a task that is called if this one fails, and return the added task."""
         return self.append_to_list_option("link_error", errback)
 
     def append_to_list_option(self, key: str, value: Any) -> Any:
@@ -330,14 +331,14 @@ class Signature(dict[str, Any]):
         return [self, *(one for link in links for one in link.flatten_links())]
 
     def on_error(self, errback: Signature) -> Self:
-        """Do as `link_error`, and return this signature."""
+        """Like `link_error`, but return this signature."""
         self.link_error(errback)
         return self
 
     def freeze(self, _id: str | None = None, **options: Any) -> Any:
-        """Give all tasks in it their ids now; return the result that it will have.
+        """Assign IDs to all tasks now, and return the future result.
 
-        _id: of the task whose value this is, unless it has one. options: for the call.
+        `_id` becomes the ID of that result's task, unless it has one already.
         """
         self.options.update({name: value for name, value in options.items() if value is not None})
         if _id is not None:
@@ -352,7 +353,7 @@ class Signature(dict[str, Any]):
         return whole.type(*whole.args, **whole.kwargs)
 
     def delay(self, *args: Any, **kwargs: Any) -> Any:
-        """Call it with further arguments."""
+        """Send the call, with further arguments in front."""
         return self.apply_async(args, kwargs)
 
     def apply_async(
@@ -362,7 +363,7 @@ class Signature(dict[str, Any]):
         route_name: str | None = None,
         **options: Any,
     ) -> Any:
-        """Call it with further arguments and options; those that are None are not said."""
+        """Send the call, with further arguments and options. Options that are None are ignored."""
         del route_name  # Celery's: routes go by the task's name
         options = {name: value for name, value in options.items() if value is not None}
         known = self.app.tasks.find(self.task)
@@ -378,7 +379,7 @@ class Signature(dict[str, Any]):
         return bool(self.app.conf.task_always_eager) and self.app.tasks.find(self.task) is not None
 
     async def send(self, *args: Any, **kwargs: Any) -> Any:
-        """Call it from a task of trio or asyncio."""
+        """Like `delay`, for trio or asyncio."""
         if self._runs_here():
             return self.apply(args, kwargs)
         return await self.app.call_async(self, args, kwargs)
@@ -389,7 +390,7 @@ class Signature(dict[str, Any]):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> EagerResult[Any]:
-        """Run it here, as workers would, with all that comes after it."""
+        """Run the call and its callbacks in this process."""
         task = self.clone(**options) if options else self
         found: EagerResult[Any] = self.app.apply(task, args or (), kwargs)
         return found
@@ -468,7 +469,7 @@ subtask = signature
 
 
 def maybe_signature(d: Any, app: Caller | None = None, clone: bool = False) -> Any:  # noqa: FBT001, FBT002 - as in Celery
-    """Return the signature that a value tells; None stays None. clone: return a copy."""
+    """Convert a dictionary to a signature, and leave None as it is. `clone` makes a copy."""
     if d is None or (
         not isinstance(d, Mapping | str) and not isinstance(getattr(d, "name", ""), str)
     ):

@@ -25,7 +25,7 @@ class StampingVisitor:
     Each method gets the stamps so far, and returns further ones. If they name some of themselves
     in `stamped_headers`, only those are stamps, and the rest are options of the call.
 
-    Example:
+    Examples:
         >>> class Numbered(StampingVisitor):
         ...     count = 0
         ...     def on_signature(self, sig, **headers):
@@ -157,7 +157,7 @@ class _Stamping:
 def are_revoked(stamps: Mapping[str, Any], revoked: Mapping[str, list[Any]]) -> bool:
     """Whether a task is revoked by one of its stamps.
 
-    Example:
+    Examples:
         >>> are_revoked({"customer": ["hare", "fox"]}, {"customer": ["fox"]})
         True
         >>> are_revoked({"customer": "hare"}, {"customer": ["fox"]})

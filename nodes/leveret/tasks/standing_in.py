@@ -55,13 +55,13 @@ class _Finder(MetaPathFinder, Loader):
 
 
 def install_as_celery(*, kombu: bool = True) -> None:
-    """Have `import celery` and `import kombu` give Leveret's modules from now on.
+    """Make `import celery` and `import kombu` return Leveret's modules.
 
-    Call it before the program imports either: at the top of `manage.py`, or of the package that
-    has the app. kombu: leave it out for a program that needs all of kombu; its queues and exchanges
-    are taken, its serializers and exceptions are not.
+    Call it before the program imports either, for example at the top of `manage.py`. Pass
+    `kombu=False` if the program needs the real kombu. Leveret then accepts kombu's queues and
+    exchanges, but doesn't use its serializers and exceptions.
 
-    Example:
+    Examples:
         >>> def begin() -> type:  # what it does holds for the whole process
         ...     install_as_celery()
         ...     from celery import Celery

@@ -34,7 +34,7 @@ _ORDER: Final = (SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, R
 def precedence(state: str) -> int:
     """Return a state's rank: the lower it is, the more the state says. Unknown states are third.
 
-    Example:
+    Examples:
         >>> precedence(SUCCESS) < precedence("PROGRESS") < precedence(STARTED)
         True
     """
@@ -44,7 +44,7 @@ def precedence(state: str) -> int:
 class state(str):  # noqa: N801 - Celery's name
     """A state that can be compared: the greater one says more about the task.
 
-    Example:
+    Examples:
         >>> state(SUCCESS) > state("PROGRESS") > state(PENDING)
         True
     """

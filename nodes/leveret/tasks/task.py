@@ -61,10 +61,11 @@ def register_outbox(outbox: Outbox) -> None:
 
 
 class Task(Runnable[P, R, T]):
-    """A task. `R` is what the function gives when it is called here, `T` its value.
+    """A function that workers can run. Create one with `App.task`.
 
-    Made by `App.task`; or a class with a method `run`, for `App.register_task` or `base=`.
-    One instance a process: what a call needs is in `request`.
+    You can also subclass it with a method `run`, for `App.register_task` or the option `base`. Each
+    process has one instance, so the data of a call is in `request`. For type checkers, `R` is what
+    a direct call returns, and `T` is the value of the result.
     """
 
     _app: App | None = None
@@ -73,7 +74,7 @@ class Task(Runnable[P, R, T]):
 
     @property
     def app(self) -> App:
-        """The app that it belongs to; one that is shared belongs to the current one."""
+        """The task's app. For a shared task, this is the current app."""
         return self._app if self._app is not None else current_app()
 
     def _get_app(self) -> App:
@@ -82,7 +83,7 @@ class Task(Runnable[P, R, T]):
 
     @property
     def backend(self) -> Any:
-        """Where its app's results are kept."""
+        """The app's result store."""
         return cast("Any", self.app).backend
 
     @property
@@ -120,10 +121,11 @@ class Task(Runnable[P, R, T]):
     # Calling it
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T]:
-        """Have a worker run it.
+        """Send the task to a worker, and return its `AsyncResult`.
 
         Raises:
-            TypeError: the arguments do not fit. OperationalError: the broker did not take it.
+            TypeError: the arguments don't fit the function.
+            OperationalError: the broker didn't confirm the call.
         """
         return self.apply_async(args, kwargs)
 
@@ -138,13 +140,18 @@ class Task(Runnable[P, R, T]):
         shadow: str | None = None,
         **options: Any,
     ) -> AsyncResult[T]:
-        """Have a worker run it, with options.
+        """Like `delay`, with options.
 
-        countdown, eta: not before so many seconds, or that time. expires: not after it. queue,
-        exchange, routing_key, priority: where it waits. link, link_error: what is called after
-        it. time_limit, soft_time_limit, ignore_result, serializer, compression, headers, retries,
-        …: as their names say. A class of a program's own may have another `apply_async`: calls by
-        signatures, chains and groups go through it, too.
+        - `countdown`: wait this many seconds before the task runs.
+        - `eta`: wait until this time.
+        - `expires`: don't run the task after this time, or after this many seconds.
+        - `queue`: where the task waits. `exchange` and `routing_key` also route it.
+        - `link`: a signature that is called with the return value.
+        - `link_error`: a signature that is called if the task fails.
+
+        Further options include `priority`, `time_limit`, `soft_time_limit`, `ignore_result`,
+        `serializer`, `compression` and `headers`. If you override this method, calls through
+        signatures, chains and groups use your version too.
         """
         del producer  # Celery's: the app has its connection
         args, kwargs = tuple(args or ()), dict(kwargs or {})
@@ -162,7 +169,7 @@ class Task(Runnable[P, R, T]):
         return cast("AsyncResult[T]", self.app.call(call, **options))
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T] | None:
-        """Do as `delay` when Django's running transaction has committed."""
+        """Like `delay`, but only after Django's current transaction has committed."""
         return self.apply_async_on_commit(args, kwargs)
 
     def apply_async_on_commit(
@@ -173,10 +180,10 @@ class Task(Runnable[P, R, T]):
         using: str | None = None,
         **options: Any,
     ) -> AsyncResult[T] | None:
-        """Do as `apply_async` when Django's running transaction has committed.
+        """Like `apply_async`, but only after the transaction of the database `using` commits.
 
-        With `leveret.tasks.django` among INSTALLED_APPS the call is kept with the transaction, and
-        has its result at once; else a crash behind the commit loses it. using: the database.
+        With `leveret.tasks.django` in INSTALLED_APPS, the call is stored in the transaction, and
+        returns its result object at once. Otherwise, a crash right after the commit loses the call.
         """
         from django.db import transaction  # noqa: PLC0415 - only in its projects
 
@@ -189,7 +196,7 @@ class Task(Runnable[P, R, T]):
         return None
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T]:
-        """Do as `delay`, in a task of trio or asyncio: nothing else waits meanwhile."""
+        """Like `delay`, for trio or asyncio. It doesn't block the event loop."""
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
             return self.apply_async(args, kwargs)
@@ -206,9 +213,9 @@ class Task(Runnable[P, R, T]):
         throw: bool | None = None,  # noqa: FBT001 - as in Celery
         **options: Any,
     ) -> EagerResult[T]:
-        """Run it here as a worker would, retries included, and return its result.
+        """Run the task in this process, including its retries, and return its result.
 
-        throw: raise the first error instead, also a Retry.
+        With `throw`, the first exception is raised instead, even a `Retry`.
         """
         options.update(link=link, link_error=link_error, task_id=task_id, retries=retries)
         propagates = self.app.conf.task_eager_propagates if throw is None else throw
@@ -224,32 +231,32 @@ class Task(Runnable[P, R, T]):
         options: Mapping[str, Any] | None = None,
         **more: Any,
     ) -> Signature:
-        """Return a call that can be made later, with options."""
+        """Return a signature: a call with arguments and options that you can send later."""
         return Signature(self.name, args, kwargs, options, **{"app": self._app, **more})
 
     subtask = signature
 
     def s(self, *args: Any, **kwargs: Any) -> Signature:
-        """Return a call that can be made later, with further arguments in front."""
+        """Return a signature with these arguments. Further arguments go in front of them."""
         return self.signature(args, kwargs)
 
     def si(self, *args: Any, **kwargs: Any) -> Signature:
-        """Return a call that can be made later and takes no further arguments."""
+        """Return an immutable signature, which ignores further arguments."""
         return self.signature(args, kwargs, immutable=True)
 
     @also_named(it="values")
     def map(self, values: Iterable[Any]) -> xmap:
-        """Return one message that calls the task for each value, one after the other."""
+        """Return a signature that calls the task for each value, all in one message."""
         return xmap(self.s(), values)
 
     @also_named(it="values")
     def starmap(self, values: Iterable[Sequence[Any]]) -> xstarmap:
-        """Return one message that calls the task for each list of arguments."""
+        """Like `map`, but each item is a tuple of arguments."""
         return xstarmap(self.s(), values)
 
     @also_named(it="values")
     def chunks(self, values: Iterable[Sequence[Any]], n: int) -> chunks:
-        """Return as many messages as there are times `n` lists of arguments."""
+        """Like `starmap`, but split into messages of `n` calls each."""
         return chunks(self.s(), values, n)
 
     # Within a call
@@ -265,9 +272,9 @@ class Task(Runnable[P, R, T]):
         meta: Any = None,
         **more: object,
     ) -> None:
-        """Tell the caller how far the task is: `update_state(state="PROGRESS", meta={…})`.
+        """Store a custom state: `update_state(state="PROGRESS", meta={"done": 3})`.
 
-        task_id: of another task of which something is to be told.
+        Pass `task_id` to set the state of another call.
         """
         if task_id is None or task_id == self.request.id:
             super().update_state(None, state, meta, **more)
@@ -282,7 +289,7 @@ class Task(Runnable[P, R, T]):
         queue: str | None = None,
         **options: Any,
     ) -> Signature:
-        """Return a call that is like another one, or like that which runs now."""
+        """Return a signature that repeats a request, by default the running one."""
         request = self.request if request is None else request
         again = self.signature(
             request.args if args is None else args,
@@ -295,12 +302,13 @@ class Task(Runnable[P, R, T]):
     subtask_from_request = signature_from_request
 
     def replace(self, sig: Signature) -> None:
-        """End this call, and have `sig` run in its place: under its id, with what follows it.
+        """End this call, and run `sig` instead, with the same ID and callbacks.
 
-        The values of a group are a list, as its caller gets it.
+        If `sig` is a group, the result is the list of its values.
 
         Raises:
-            Replaced: that is how the worker hears of it. ImproperlyConfigured: `sig` cannot.
+            Replaced: always. It tells the worker about the replacement.
+            ImproperlyConfigured: `sig` can't replace a task.
         """
         sig = sig.clone()  # the program may use it again
         if "chord" in sig.options:
@@ -314,16 +322,14 @@ class Task(Runnable[P, R, T]):
         self.on_replace(sig)
 
     def on_replace(self, sig: Signature) -> None:
-        """Called when it is replaced; a class of a program's own goes on to this one."""
+        """Called when the task is replaced. If you override it, call the base method."""
         raise Replaced(sig)
 
     def add_to_chord(self, sig: Signature) -> AnyResult:
-        """Have the value of `sig` among those of the chord of which this call is a part.
-
-        It is called when this call has succeeded.
+        """Add `sig` to the header of this call's chord. It is sent when this call succeeds.
 
         Raises:
-            ValueError: the call is not part of a chord.
+            ValueError: the call isn't part of a chord.
         """
         if not self.request.chord:
             raise ValueError("Current task is not member of any chord")
@@ -332,17 +338,17 @@ class Task(Runnable[P, R, T]):
         return cast("AnyResult", sig.freeze())
 
     def add_trail(self, result: AnyResult) -> AnyResult:
-        """Have a result be among the children of this call."""
+        """Add a result to the children of this call."""
         self.request.children.append(result.as_tuple())
         return result
 
     @cached_property
     def request_stack(self) -> RequestStack:
-        """The calls that it is in; for tests."""
+        """The stack of running requests, for tests."""
         return RequestStack(self)
 
     def push_request(self, *told: Any, **values: Any) -> None:
-        """Have it believe to be in a call: `push_request(id="1", retries=2)`; for tests."""
+        """Fake a running call in a test: `push_request(id="1", retries=2)`."""
         self.request_stack.push(Context(*told, **values))
 
     def pop_request(self) -> None:

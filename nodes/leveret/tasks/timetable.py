@@ -54,7 +54,7 @@ class Timetable:
     An entry goes before one of `beat_schedule` that has its name. A change holds as soon as the
     broker has it; within a loop of trio or asyncio call these in a thread.
 
-    Example:
+    Examples:
         >>> def feed_more(app: App) -> None:
         ...     app.timetable.set("feed", 30.0, app.signature("farm.feed", ("hares",)))
         ...     for entry in app.timetable.ask().get(timeout=5):

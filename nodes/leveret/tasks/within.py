@@ -21,7 +21,7 @@ The worker stores a result after these, but with Celery they find it stored.
 
 @contextmanager
 def allow_join_result() -> Generator[None]:
-    """Allow `get` within a task, for who knows that other workers run what is waited for."""
+    """Allow `get` inside a task. This deadlocks unless another worker runs the awaited task."""
     token = within_task.set(False)
     try:
         yield

@@ -27,14 +27,14 @@ __all__ = ["Broker", "Cluster", "broker", "cluster"]
 
 @contextmanager
 def broker(*, settings: Mapping[str, object] | None = None, seed: int = 0) -> Iterator[Broker]:
-    """A broker for the length of a `with`: empty, and gone afterwards.
+    """Run an empty broker during a `with` block.
 
-    settings, seed: as for `leveret.testing.broker`.
+    The arguments are those of `leveret.testing.broker`.
 
     Raises:
         ValueError: a setting is unknown or out of range.
 
-    Example:
+    Examples:
         >>> with broker() as b, connect(b.url) as connection:
         ...     print(connection.is_connected)
         True
@@ -47,9 +47,9 @@ def broker(*, settings: Mapping[str, object] | None = None, seed: int = 0) -> It
 def cluster(
     nodes: int = 3, *, settings: Mapping[str, object] | None = None, seed: int = 0
 ) -> Iterator[Cluster]:
-    """A cluster of brokers for the length of a `with`; its nodes are numbered from 1.
+    """Run a cluster during a `with` block. Its nodes are numbered from 1.
 
-    Example:
+    Examples:
         >>> with cluster(3) as c:
         ...     c.kill(1)
         ...     print(c.running)
@@ -113,11 +113,11 @@ class Broker:
         return self._thread.group.url
 
     def kill(self) -> None:
-        """End it at once, as SIGKILL would; `start` finds what was written."""
+        """Stop the broker at once, like SIGKILL. Its data stays for `start`."""
         self._thread.run(self._thread.group.kill)
 
     def stop(self) -> None:
-        """End it in order: clients are told that it shuts down."""
+        """Shut the broker down cleanly, and notify its clients."""
         self._thread.run(self._thread.group.stop)
 
     def start(self) -> None:
@@ -125,7 +125,7 @@ class Broker:
         self._thread.run(self._thread.group.start)
 
     def restart(self) -> None:
-        """Kill it, and start it with what its disk holds: what a client sees of a crash."""
+        """Kill the broker and start it again with its data, as after a crash."""
         self._thread.run(self._thread.group.restart)
 
 
@@ -151,17 +151,17 @@ class Cluster:
         return self._thread.group.running
 
     def kill(self, number: int) -> None:
-        """End a node at once, as SIGKILL would; nothing if it does not run."""
+        """Stop a node at once, like SIGKILL, if it is running."""
         self._thread.run(self._thread.group.kill, number)
 
     def stop(self, number: int) -> None:
-        """End a node in order, and wait for that; nothing if it does not run."""
+        """Shut a node down cleanly, if it is running, and wait until it has stopped."""
         self._thread.run(self._thread.group.stop, number)
 
     def start(self, number: int) -> None:
-        """Start a node with what its disk holds; that takes a majority of the nodes."""
+        """Start a node with its data, and wait until it is ready. This needs a majority."""
         self._thread.run(self._thread.group.start, number)
 
     def restart(self, number: int) -> None:
-        """Kill a node if it runs, and start it with what its disk holds."""
+        """Kill a node if it is running, and start it again with its data."""
         self._thread.run(self._thread.group.restart, number)

@@ -21,19 +21,20 @@ for _part in ("broker", "consensus", "node", "storage", "transport"):
 def broker(
     *, loopback: bool = False, settings: Mapping[str, object] | None = None, seed: int = 0
 ) -> Broker:
-    """A broker for the length of an `async with`: empty, quick to start, gone afterwards.
+    """Run an empty broker during an `async with` block.
 
-    By default it is in memory: its URL leads `leveret.client` of the same trio run to it without
-    a socket, so that it works under a virtual clock too.
+    By default, the broker is in memory. `leveret.client` in the same trio run reaches it without a
+    socket, so it also works with a virtual clock.
 
-    loopback: listen on a free port of 127.0.0.1 instead: for any client, in real time only.
-    settings: a node's, by their names in the reference: `{"amqp.heartbeat_s": 5}`.
-    seed: decides what the broker leaves to chance.
+    - `loopback`: listen on a free port of 127.0.0.1 instead, for any client. This needs the real
+      clock.
+    - `settings`: node settings, such as `{"amqp.heartbeat_s": 5}`.
+    - `seed`: the seed for the broker's random choices.
 
     Raises:
-        ValueError: a setting is unknown or out of range; when entered.
+        ValueError: a setting is unknown or out of range. `async with` raises it.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with broker() as b, connect(b.url) as connection:
         ...         print(connection.is_connected)
@@ -50,9 +51,9 @@ def cluster(
     settings: Mapping[str, object] | None = None,
     seed: int = 0,
 ) -> Cluster:
-    """A cluster of brokers for the length of an `async with`; otherwise as `broker`.
+    """Run a cluster during an `async with` block. The arguments are those of `broker`.
 
-    Example:
+    Examples:
         >>> async def main() -> None:
         ...     async with cluster(3) as c, connect(c.url) as connection:
         ...         async with connection.channel() as channel:
@@ -72,11 +73,11 @@ class Broker(Group):
     """A single broker; make it with `broker`. Its `url` is where clients connect to."""
 
     async def kill(self) -> None:
-        """End it at once, as SIGKILL would; `start` finds what was written."""
+        """Stop the broker at once, like SIGKILL. Its data stays for `start`."""
         await self._nodes[1].kill()
 
     async def stop(self) -> None:
-        """End it in order: clients are told that it shuts down."""
+        """Shut the broker down cleanly, and notify its clients."""
         await self._nodes[1].stop()
 
     async def start(self) -> None:
@@ -84,7 +85,7 @@ class Broker(Group):
         await _start(self._nodes[1])
 
     async def restart(self) -> None:
-        """Kill it, and start it with what its disk holds: what a client sees of a crash."""
+        """Kill the broker and start it again with its data, as after a crash."""
         await self.kill()
         await self.start()
 
@@ -103,22 +104,19 @@ class Cluster(Group):
         return [number for number, node in self._nodes.items() if node.is_running]
 
     async def kill(self, number: int) -> None:
-        """End a node at once, as SIGKILL would; nothing if it does not run."""
+        """Stop a node at once, like SIGKILL, if it is running."""
         await self._node(number).kill()
 
     async def stop(self, number: int) -> None:
-        """End a node in order, and wait for that; nothing if it does not run."""
+        """Shut a node down cleanly, if it is running, and wait until it has stopped."""
         await self._node(number).stop()
 
     async def start(self, number: int) -> None:
-        """Start a node with what its disk holds, and wait until it serves clients.
-
-        That takes a majority of the nodes.
-        """
+        """Start a node with its data, and wait until it is ready. This needs a majority."""
         await _start(self._node(number))
 
     async def restart(self, number: int) -> None:
-        """Kill a node if it runs, and start it with what its disk holds."""
+        """Kill a node if it is running, and start it again with its data."""
         await self.kill(number)
         await self.start(number)
 

@@ -45,14 +45,14 @@ async def _on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
 async def worker(
     app: App, url: str, *, kill: Kill | None = None, skip_time: bool = False, **options: object
 ) -> AsyncGenerator[Worker]:
-    """A worker that runs the tasks of `app`, for a block; options as for `Worker`.
+    """Run a worker for `app` during an `async with` block. Options are those of `Worker`.
 
-    url: of the broker, as `leveret.testing.broker` gives it. Times (eta, countdown, schedules) go
-    by trio's clock, so that under a virtual one an hour takes no time. Tasks are called by
-    `await task.send(…)`, or from the functions of other tasks.
+    Countdowns and schedules use trio's clock, so an hour takes no time with a virtual clock. Call
+    tasks with `await task.send(…)`, or from other tasks.
 
-    kill: each run of a workflow loses its worker at every step, and is replayed from its history.
-    skip_time: if all runs are waiting, the virtual clock jumps to the next timer of a workflow.
+    - `url`: the broker's URL, from `leveret.testing.broker`.
+    - `kill`: each workflow run loses its worker at every step, and is replayed.
+    - `skip_time`: when all runs are waiting, the virtual clock jumps to the next workflow timer.
     """
     # Of the loop's clock itself, which the threads of tasks may ask, too.
     passes = trio.lowlevel.current_clock()

@@ -10,7 +10,7 @@ The same core and the same names as `leveret.client`, without `async` and `await
             print(message.body)
             message.ack()
 
-`Producer` takes values in place of octets, and `Consumer` has them handled in threads.
+`Producer` serializes and publishes values, and `Consumer` handles them in threads.
 
 Connections and channels may be used by any number of threads. A thread of the connection's own
 reads, sends heartbeats while the program is busy, and connects again after a loss. In a forked

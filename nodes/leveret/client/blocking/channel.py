@@ -33,7 +33,7 @@ from .publisher import Publisher
 class Channel(Declarations):
     """A channel; make it with `Connection.channel`. Any number of threads may use it.
 
-    Example:
+    Examples:
         >>> with connect(url) as connection, connection.channel() as channel:
         ...     queue = channel.declare_queue("hello")
         ...     channel.publish(b"Hello, hare!", "hello")
@@ -48,9 +48,9 @@ class Channel(Declarations):
         self.close()
 
     def close(self) -> None:
-        """Close the channel: its consumers end, what they hold returns to the queues.
+        """Close the channel, cancel its consumers, and requeue their unacknowledged messages.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     connection.channel().close()
         """
@@ -78,14 +78,29 @@ class Channel(Declarations):
         properties: Properties | None = None,
         mandatory: bool = False,
     ) -> None:
-        """Publish a message, and wait until the broker has it (unless without confirms).
+        """Publish a message, and wait for its confirm if the channel has confirms.
+
+        - `body`: the message's bytes.
+        - `routing_key`: what the exchange routes by. With the default exchange, it is the name of
+          the queue.
+        - `exchange`: the exchange's name, or "" for the default exchange.
+        - `properties`: headers, content type and so on. Without them, the message is persistent.
+        - `mandatory`: raise `Unroutable` if no queue gets the message.
+
+        The call waits while the broker blocks publishers. If it is cancelled or times out, the
+        message may have been published, and isn't sent again.
 
         Raises:
-            Unroutable, PublishRefused, MessageTooLarge, NotFound, AccessRefused, ChannelClosed,
-            ConnectionClosed: as for `leveret.client.Channel.publish`.
-            TimedOut: the broker did not answer; it is not sent again after a loss.
+            Unroutable: the message is mandatory, and matches no queue.
+            PublishRefused: the broker refused the message, usually because a queue is full.
+            MessageTooLarge: the body exceeds the broker's limit.
+            NotFound: the exchange doesn't exist.
+            AccessRefused: the user may not write to the exchange.
+            ChannelClosed: the channel is closed.
+            ConnectionClosed: the connection is closed.
+            TimedOut: the broker didn't answer in time (only in the blocking client).
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     try:
             ...         channel.publish(b"lost", "nobody-has-this-one", mandatory=True)
@@ -143,19 +158,19 @@ class Channel(Declarations):
         mandatory: bool = False,
         declare: Mapping[str, Value] | None = None,
     ) -> Future[None]:
-        """Publish a message without waiting; the future is done when the broker has it.
+        """Publish a message without waiting, and return a future for its confirm.
 
-        Its errors are those that `publish` raises. Cancelled, the message is not sent again after
-        a loss; nor if its result is set by somebody else. Callbacks of the future run in the
-        connection's own thread and must not wait.
+        The future has the errors of `publish`. If you cancel it or set its result, the message
+        isn't sent again after a reconnect. Its callbacks run in the connection's thread, and must
+        not block.
 
-        declare: first declare the durable queue `routing_key` with these arguments. This saves a
-            round trip. The future also has the errors of `declare_queue`.
+        - `declare`: first declare the durable queue `routing_key` with these arguments, which saves
+          a round trip. The future then also has the errors of `declare_queue`.
 
         Raises:
             Misuse: the channel has no confirms.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue(exclusive=True)
             ...     done = channel.publish_soon(b"one", queue.name)
@@ -210,14 +225,14 @@ class Channel(Declarations):
         mandatory: bool = False,
         window: int = 100,
     ) -> Publisher:
-        """Something that publishes many messages, `window` of them before their confirms.
+        """Return a `Publisher`, which lets up to `window` messages be unconfirmed at a time.
 
-        Use it with `with`, whose end waits for all confirms.
+        Use it with `with`, which waits for all confirms at its end.
 
         Raises:
             Misuse: the channel has no confirms.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue("many.blocking")
             ...     with channel.publisher("many.blocking", window=500) as publisher:
@@ -255,20 +270,16 @@ class Channel(Declarations):
         tag: str = "",
         timeout_s: float = float("inf"),
     ) -> Deliveries:
-        """The messages of a queue, for `for`; the consumer begins at once.
+        """Start a consumer, and return its messages for a `for` loop.
 
-        However a loop over it ends, the consumer is cancelled, and what it was given ahead returns
-        to the queue. Keep the result in a variable to loop again, and use `with` to say when it
-        ends. Several threads may iterate it: each message goes to one of them.
+        The consumer is cancelled when the loop ends, and prefetched messages return to the queue.
+        To loop again, keep the result in a variable, and end it with `with`. If several threads
+        iterate it, each message goes to one of them.
 
-        timeout_s: the loop ends when no message came for so many seconds. offset: where to begin
-            in a stream, as for `leveret.client.Channel.consume`.
+        With `timeout_s`, the loop ends after that many seconds without a message. The other
+        arguments and the errors are those of `leveret.client.Channel.consume`.
 
-        Raises:
-            NotFound, AccessRefused, ChannelClosed, ConnectionClosed, in the loop ConsumerCancelled:
-            as for `leveret.client.Channel.consume`.
-
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue("hello")
             ...     channel.publish(b"Hello, hare!", "hello")
@@ -295,12 +306,15 @@ class Channel(Declarations):
         return deliveries
 
     def get(self, queue: str | Queue, *, no_ack: bool = False) -> Message | None:
-        """One message, or None if the queue is empty; its `remaining` says what is left.
+        """Fetch one message, or return None if the queue is empty.
+
+        The message's `remaining` says how many are left. For a steady flow, `consume` is much
+        faster.
 
         Raises:
-            NotFound: there is no such queue.
+            NotFound: the queue doesn't exist.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue("empty")
             ...     print(channel.get("empty"))
@@ -314,12 +328,13 @@ class Channel(Declarations):
 
     @contextmanager
     def transaction(self) -> Generator[None]:
-        """A block that is committed at its end, and rolled back if it raises.
+        """Commit at the end of the block, or roll back if the block raises.
 
         Raises:
-            TransactionLost, ConnectionLost: as `commit`.
+            TransactionLost: the connection broke before the commit.
+            ConnectionLost: it broke during the commit, so the outcome is unknown.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     channel = connection.channel(transactional=True)
             ...     with channel.transaction():
@@ -345,16 +360,17 @@ class Channel(Declarations):
         resend: bool = False,
         timeout_s: float | None = None,
     ) -> Message:
-        """Send a request and wait for its reply.
+        """Send a request, and wait for its reply.
 
-        resend: ask again if the connection breaks before the reply: the request may then be
-            served twice. timeout_s: seconds to wait, by default the connection's.
+        - `resend`: send the request again if the connection breaks. It may then be served twice.
+        - `timeout_s`: how long to wait. The default is the connection's timeout.
 
         Raises:
-            Unroutable: nobody serves such requests. TimedOut: no reply came.
-            ReplyLost: the connection broke before the reply, and it was not to be sent again.
+            Unroutable: no queue gets the request.
+            TimedOut: no reply arrived in time.
+            ReplyLost: the connection broke before the reply, and `resend` is off.
 
-        Example:
+        Examples:
             >>> from threading import Thread
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue("rpc.twice", exclusive=True)
@@ -390,12 +406,14 @@ class Channel(Declarations):
                 core.requests.end(asked)
 
     def reply(self, request: Message, body: Body, *, properties: Properties | None = None) -> None:
-        """Answer a request that came by `call`, or by anyone who set reply_to.
+        """Answer a request that has the property `reply_to`, such as one from `call`.
+
+        If the requester has disconnected, the reply is dropped.
 
         Raises:
-            Misuse: the request does not say where its reply goes.
+            Misuse: the request has no `reply_to`.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue(exclusive=True)
             ...     asked = Properties(reply_to=queue.name, correlation_id="7")

@@ -49,17 +49,18 @@ def connect(
     give_up_after_s: float = float("inf"),
     rng: Random | None = None,
 ) -> Connection:
-    """Open a connection to a broker; close it with `close`, or use `with`.
+    """Open a connection to a broker. Close it with `close`, or use `with`.
 
-    url, robust, tls, name, give_up_after_s: as for `leveret.client.connect`.
-    timeout_s: seconds that any one call may take before it raises `TimedOut`.
+    Any call that takes longer than `timeout_s` raises `TimedOut`. The other arguments are those of
+    `leveret.client.connect`.
 
     Raises:
         InvalidUrl: the URL is malformed.
-        ConnectFailed: no address could be connected to; it lists each with the reason.
-        AuthenticationRefused, VirtualHostRefused: the broker does not want us.
+        ConnectFailed: no address could be reached. The error lists the reasons.
+        AuthenticationRefused: the credentials are wrong.
+        VirtualHostRefused: the user can't use the virtual host.
 
-    Example:
+    Examples:
         >>> with connect(url) as connection:
         ...     channel = connection.channel()
         ...     queue = channel.declare_queue("hello")
@@ -79,7 +80,7 @@ def connect(
 class Connection(Traffic):
     """A connection; make it with `connect`. Any number of threads may use it.
 
-    Example:
+    Examples:
         >>> with connect(url) as connection:
         ...     print(connection.is_connected)
         True
@@ -117,9 +118,9 @@ class Connection(Traffic):
         self.close()
 
     def close(self) -> None:
-        """Say goodbye to the broker; nothing can be done with the connection afterwards.
+        """Close the connection for good.
 
-        Example:
+        Examples:
             >>> connection = connect(url)
             >>> connection.close()
             >>> connection.channel()
@@ -152,18 +153,18 @@ class Connection(Traffic):
         transactional: bool = False,
         publisher: tuple[str, int] | None = None,
     ) -> Channel:
-        """Open a channel; close it with `close`, or use `with`.
+        """Return a new channel. Use it as a context manager, which closes it at the end.
 
-        confirms: `publish` waits until the broker has the message, and raises if it has not.
-        transactional: publishes and acknowledgements count from `commit` on; without confirms.
-        publisher: a name for who publishes here, and the number of the first message. A broker that
-            recognises numbered messages stores each number of a name once in a queue, whichever
-            program sends it; see `guarantee`.
+        - `confirms`: `publish` waits until the broker has stored the message, and raises otherwise.
+        - `transactional`: publishes and acknowledgements take effect at `commit`. Such a channel
+          has no confirms.
+        - `publisher`: a publisher's name, and the number of its first message. Leveret stores each
+          number of a name only once in a queue, whichever program sends it. See `guarantee`.
 
         Raises:
             ConnectionClosed: the connection is closed.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     print(channel.declare_queue("hello"))
             hello
@@ -189,7 +190,7 @@ class Connection(Traffic):
         Raises:
             ConnectionClosed: the connection is closed.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     connection.update_secret("guest", "nightly rotation")
         """
@@ -200,9 +201,9 @@ class Connection(Traffic):
         self._wait(call)
 
     def statistics(self) -> ConnectionStatistics:
-        """Counters, and how the connection is now.
+        """Return the connection's counters and its current state.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     print(connection.statistics().state)
             READY

@@ -1,4 +1,4 @@
-"""Consuming for people: values to a handler in threads, again if it fails, and a clean end.
+"""`Consumer`, which passes decoded messages to a handler, retries failures, and stops cleanly.
 
 What becomes of a failed message is said in `leveret.client.handling`.  The threads of a `run`: so
 many that handle messages and settle them; one that holds the failed ones until their next attempt;
@@ -43,13 +43,12 @@ T = TypeVar("T")
 
 
 class Consumer(ConsumerFace[Connection, Handler]):
-    """Has the messages of a queue handled in threads; `run` does it, until `stop`.
+    """Calls a handler in threads for each message of a queue, from `run` until `stop`.
 
-    handler: `def handle(value, message)`, called from several threads. When it returns the message
-        is acknowledged, when it raises an Exception it is retried; a handler that settles the
-        message itself is left to.
+    The handler is a `def handle(value, message)`. If it returns, the message is acknowledged. If it
+    raises an `Exception`, the message is retried. It may also settle the message itself.
 
-    Example:
+    Examples:
         >>> with connect(url) as connection:
         ...     queue = connection.channel().declare_queue("orders.threads")
         ...     with Producer(connection, "orders.threads") as producer:
@@ -70,18 +69,17 @@ class Consumer(ConsumerFace[Connection, Handler]):
         self._running = 0
 
     def run(self) -> None:
-        """Handle messages until `stop`, or an exception such as KeyboardInterrupt, then end.
+        """Handle messages until `stop`, or until an exception such as `KeyboardInterrupt`.
 
-        At the end the consumer is cancelled, what was not begun returns to the queue, and what is
-        being handled has `drain_s` to end. A thread cannot be cancelled: what takes longer goes
-        on, but its message returns to the queue.
+        Then waiting messages return to the queue, and running handlers get `drain_s` to finish. A
+        slower handler keeps running, but its message returns to the queue.
 
         Raises:
             ClientError: the queue is missing or was deleted, or the connection is closed.
-            Misuse: the handler returned an awaitable. Its message returns to the queue.
-            BaseException: what a handler raised that is no Exception, such as SystemExit.
+            Misuse: the handler returned an awaitable. Its message is requeued.
+            BaseException: a handler raised something that is no `Exception`, such as `SystemExit`.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     try:
             ...         Consumer(connection, "nobody-has-this-one", print).run()
@@ -114,9 +112,9 @@ class Consumer(ConsumerFace[Connection, Handler]):
             raise failure
 
     def stop(self) -> None:
-        """Have `run` end, now or as soon as it begins; from any thread, or a signal's handler.
+        """Make `run` return. You can call this from any thread or signal handler, even earlier.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     queue = connection.channel().declare_queue("orders.threads")
             ...     consumer = Consumer(connection, "orders.threads", print)
@@ -126,9 +124,9 @@ class Consumer(ConsumerFace[Connection, Handler]):
         self._ends.put(None)
 
     def statistics(self) -> ConsumerStatistics:
-        """What was handled, and how it went.
+        """Return how many messages were handled, and with which outcome.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection:
             ...     print(Consumer(connection, "orders.threads", print).statistics().running)
             0

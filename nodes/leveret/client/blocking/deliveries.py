@@ -21,12 +21,12 @@ _FLUSH_AT: Final = 32
 
 
 class Deliveries:
-    """Made by `Channel.consume`.
+    """The messages of a consumer, from `Channel.consume`.
 
-    Its consumer is cancelled at the end of a `with`, or as soon as nothing refers to it: a loop
-    over `channel.consume(…)` cancels it however it ends.
+    The consumer is cancelled at the end of a `with` block, or when nothing refers to this object
+    any more. So a loop over `channel.consume(…)` cancels it, however the loop ends.
 
-    Example:
+    Examples:
         >>> with connect(url) as connection, connection.channel() as channel:
         ...     queue = channel.declare_queue(exclusive=True)
         ...     channel.publish(b"one", queue.name)
@@ -47,12 +47,12 @@ class Deliveries:
 
     @property
     def buffered(self) -> int:
-        """Messages that have come and were not taken yet."""
+        """The number of messages that have arrived, but that the program hasn't taken yet."""
         return len(self._core.ready)
 
     @property
     def error(self) -> ClientError | None:
-        """Why nothing more comes, if it does not and nobody wanted that."""
+        """The error that ended the consumer, if any."""
         return self._core.error
 
     def __enter__(self) -> Self:
@@ -63,11 +63,11 @@ class Deliveries:
         self.cancel()
 
     def cancel(self) -> None:
-        """End the consumer, and the loops over it; what nobody took returns to the queue.
+        """Cancel the consumer, end its loops, and requeue the messages that nobody has taken.
 
-        May be called from any thread.
+        Any thread may call this.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     deliveries = channel.consume(channel.declare_queue(exclusive=True))
             ...     deliveries.cancel()
@@ -154,12 +154,12 @@ class Deliveries:
                 raise StopIteration
 
     def hand_to(self, take: Callable[[Message], None], ended: Callable[[], None]) -> None:
-        """Have `take` called with each message as it comes; use no loop then.
+        """Call `take` with each message as it arrives, instead of using a loop.
 
-        It is called in the connection's own thread, which saves a change of threads a message: it
-        must not wait. If it raises, the connection closes. ended: called when nothing more comes.
+        `take` runs in the connection's thread, which saves a thread switch, so it must not block.
+        If it raises, the connection closes. `ended` is called when the consumer has ended.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue(exclusive=True)
             ...     came = threading.Event()

@@ -17,9 +17,9 @@ from .declarations import Asking
 
 
 class Publisher(PublisherFace[Asking]):
-    """Made by `Channel.publisher`. Used by one thread at a time.
+    """Publishes many messages quickly; see `Channel.publisher`. For one thread at a time.
 
-    Example:
+    Examples:
         >>> with connect(url) as connection, connection.channel() as channel:
         ...     queue = channel.declare_queue(exclusive=True)
         ...     with channel.publisher(queue.name) as publisher:
@@ -57,7 +57,7 @@ class Publisher(PublisherFace[Asking]):
         Raises:
             ClientError: an earlier message failed, see `failed`; this one was not sent.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue(exclusive=True)
             ...     with channel.publisher(queue.name) as publisher:
@@ -90,10 +90,10 @@ class Publisher(PublisherFace[Asking]):
         """Wait until every message is confirmed.
 
         Raises:
-            ClientError: one of them failed; its notes say how many more. TimedOut: some are not
-                confirmed in time.
+            ClientError: a message failed, or the wait timed out. The error's notes say how many
+                more failed.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue(exclusive=True)
             ...     with channel.publisher(queue.name) as publisher:

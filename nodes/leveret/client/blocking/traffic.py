@@ -62,12 +62,12 @@ class Traffic(ConnectionFace):
         self._pause = threading.Event()
 
     def together(self) -> AbstractContextManager[None]:
-        """Have what is published within the block leave in one piece at its end.
+        """Send all messages that are published in the block with one write, at its end.
 
-        For some hundred short messages that are there already: all else waits meanwhile. Within
-        it use `Channel.publish_soon`, and wait for nothing.
+        This suits a few hundred short messages. Other calls wait meanwhile, so use only
+        `Channel.publish_soon` in the block, and don't wait for anything.
 
-        Example:
+        Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     queue = channel.declare_queue(exclusive=True)
             ...     with connection.together():

@@ -105,12 +105,16 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
 
 
 class App(Producer):
-    """An application.
+    """An application: its tasks, its settings and its connection. `Celery` is another name.
 
-    main: its name, and what stands before the names of tasks in `__main__`. include: modules with
-    tasks, which a worker imports. Any setting may be given by its name.
+    - `main`: the app's name, which also replaces `__main__` in the names of tasks.
+    - `broker`: the broker's URL.
+    - `backend`: "rpc://" to store results.
+    - `include`: modules with tasks, which a worker imports.
 
-    Example:
+    You can also pass any setting as a keyword argument.
+
+    Examples:
         >>> app = App("farm", broker="amqp://localhost//", task_default_queue="farm")
         >>> @app.task
         ... def add(left: int, right: int) -> int:
@@ -217,7 +221,7 @@ class App(Producer):
         return named("leveret.tasks.apps.beat:Beat")(**{"app": self, **options})
 
     def set_current(self) -> None:
-        """Have shared tasks belong to this app."""
+        """Make this the current app, to which shared tasks belong."""
         set_current(self)
         self._own_shared()
 
@@ -249,7 +253,7 @@ class App(Producer):
                 self._annotate(_shared[name])
 
     def finalize(self, **_: object) -> None:
-        """Call who waits for the app to be complete, as a worker does when it has its modules."""
+        """Send `on_after_finalize`, as a worker does after it has imported the tasks."""
         self.finalized = True
         self._take_others()
         self.on_configure.send(self)
@@ -261,7 +265,7 @@ class App(Producer):
         return AppPickler(), (type(self), self.main, dict(self.conf._set))
 
     def bugreport(self) -> str:
-        """Return versions and settings, to be sent with a question; what is secret is masked."""
+        """Return versions and settings for a bug report, with secrets masked."""
         return (
             f"leveret {version()}, Python {platform.python_version()}, "
             f"{platform.platform()}\n{self.conf.humanize()}"
@@ -270,7 +274,7 @@ class App(Producer):
     def connection(self, url: str | None = None, **options: Any) -> Connection:
         """Return a connection: the app's own, or with a URL another one.
 
-        Example:
+        Examples:
             >>> def is_up(app: App) -> bool:
             ...     with app.connection() as connection:
             ...         return connection.ensure_connection(max_retries=3).connected
@@ -291,7 +295,7 @@ class App(Producer):
 
     @property
     def pool(self) -> SimpleNamespace:
-        """What gives a connection: `with app.pool.acquire() as connection`."""
+        """A source of connections: `with app.pool.acquire() as connection`."""
         return SimpleNamespace(acquire=lambda *_, **__: self.connection())
 
     @cached_property
@@ -301,17 +305,17 @@ class App(Producer):
 
     @cached_property
     def backend(self) -> Backend:
-        """Results by the methods of Celery's backends."""
+        """The result store, with the methods of Celery's backends."""
         return self.broker_backend
 
     @cached_property
     def amqp(self) -> AMQP:
-        """The queues and routes, where programs look for them."""
+        """The app's queues and routes, as in Celery."""
         return AMQP(self)
 
     @property
     def current_task(self) -> Any:
-        """The task that runs here, None outside of one."""
+        """The task that is running, or None outside a task."""
         return current_task()
 
     current_worker_task = current_task
@@ -323,12 +327,12 @@ class App(Producer):
 
     @property
     def producer_pool(self) -> SimpleNamespace:
-        """What gives a producer: `with app.producer_pool.acquire() as producer`."""
+        """A source of producers: `with app.producer_pool.acquire() as producer`."""
         return SimpleNamespace(acquire=lambda *_, **__: self.connection().Producer())
 
     @property
     def loader(self) -> SimpleNamespace:
-        """What imports tasks, by the names that packages ask for."""
+        """The object that imports tasks, with the attributes of Celery's loader."""
         return SimpleNamespace(
             import_default_modules=self.import_modules, import_task_module=importlib.import_module
         )
@@ -343,9 +347,9 @@ class App(Producer):
         force: bool = False,  # noqa: FBT001, FBT002
         namespace: str | None = None,
     ) -> None:
-        """Take settings from an object or a module, which may be named; read when one is needed.
+        """Read settings from an object, a module or a module's name, when they are first needed.
 
-        namespace: only names that begin with it, as `CELERY_` in Django's settings.
+        With `namespace="CELERY"`, only names that begin with `CELERY_` count, as in Django.
         """
         self.namespace = namespace
         self.conf.read_later(source, namespace=namespace)
@@ -358,7 +362,7 @@ class App(Producer):
 
     @also_named(fun="source")
     def add_defaults(self, source: object) -> None:
-        """Take settings that nothing else sets from a mapping, or a function that returns one."""
+        """Add default settings, from a mapping or from a function that returns one."""
         self.conf.add_defaults(source)
 
     @also_named(variable_name="name")
@@ -378,10 +382,10 @@ class App(Producer):
         digest: str | None = None,
         serializer: str = "json",
     ) -> None:
-        """Sign messages, and read none without a signature; the files may stand in settings.
+        """Sign all messages, and refuse unsigned ones. The files may also come from settings.
 
         Raises:
-            ImproperlyConfigured: a setting or a file is missing, or not what it should be.
+            ImproperlyConfigured: a setting or a file is missing or invalid.
         """
         from leveret.tasks import security  # noqa: PLC0415 - reads files, which most apps have not
 
@@ -402,19 +406,19 @@ class App(Producer):
         related_name: str | None = "tasks",
         force: bool = False,  # noqa: FBT001, FBT002 - as in Celery
     ) -> None:
-        """Have a worker import `package.tasks` of each package that has one.
+        """Make workers import the module `tasks` of each package that has one.
 
-        packages: none given in a Django project are those of its apps.
+        In a Django project, `packages` defaults to the installed apps.
         """
         self._discovered.append(partial(modules.discovered, packages, related_name))
         if force:
             self.import_modules()
 
     def import_modules(self) -> None:
-        """Import the modules that hold tasks: `include`, `imports`, and what is discovered.
+        """Import the modules of `include` and `imports`, and the discovered ones.
 
         Raises:
-            ImportError: one of them is missing, but for the discovered ones, which may be.
+            ImportError: a module of `include` or `imports` is missing.
         """
         if modules.has_django():
             modules.set_up_django()
@@ -430,7 +434,7 @@ class App(Producer):
 
     @property
     def timezone(self) -> ZoneInfo:
-        """The zone in which times without one are meant."""
+        """The app's time zone."""
         return clock.zone_of(self.conf)
 
     def now(self) -> datetime:
@@ -455,10 +459,13 @@ class App(Producer):
         def task(self, /, **options: Any) -> Callable[[Callable[P, T]], Task[P, T, T]]: ...
 
     def task(self, function: Any = None, /, **options: Any) -> Any:
-        """Make a function a task: `@app.task` or `@app.task(bind=True, max_retries=5, …)`.
+        """Turn a function into a task: `@app.task`, or `@app.task(bind=True, max_retries=5)`.
 
-        name: by which workers know it; else its module and name. bind: it gets the task as its
-        first argument. base: the class of the task. The other options are attributes of `Task`.
+        - `name`: the name that workers know it by. The default is its module and function name.
+        - `bind`: pass the task itself as the first argument.
+        - `base`: the task's class.
+
+        All other options are attributes of `Task`.
         """
         if function is None:
             return partial(self._added, options=options)
@@ -478,10 +485,10 @@ class App(Producer):
     def workflow(
         self, function: Any = None, /, *, name: str = "", keep: float | None = None
     ) -> Any:
-        """Make an `async def` a workflow: `@app.workflow`; see `leveret.tasks.workflows`.
+        """Turn an `async def` into a workflow: `@app.workflow`. See `leveret.tasks.workflows`.
 
-        name: by which workers know it; else its module and name.
-        keep: for how many seconds a run is kept after its end; else `result_expires`.
+        - `name`: the name that workers know it by. The default is its module and function name.
+        - `keep`: how many seconds a finished run is kept. The default is `result_expires`.
         """
         if function is None:
             return partial(self.workflow, name=name, keep=keep)
@@ -527,7 +534,7 @@ class App(Producer):
         return task
 
     def register_task(self, task: Task[..., Any, Any] | type[Task[..., Any, Any]]) -> Any:
-        """Have a task of a class of its own; return it."""
+        """Register a task that you defined as a class, and return it."""
         found = task() if isinstance(task, type) else task
         kind = type(found)
         vars(found).setdefault("__name__", kind.__name__)
@@ -544,7 +551,7 @@ class App(Producer):
         name: str | None = None,
         **options: Any,
     ) -> str:
-        """Have a task called by a schedule; return the entry's name."""
+        """Call a task on a schedule, and return the name of the schedule's entry."""
         whole = (sig.s() if isinstance(sig, Task) else sig).clone(args, kwargs, **options)
         name = name or repr(whole)
         entry = self.periodic[name] = {
@@ -595,12 +602,12 @@ class App(Producer):
     def apply(
         self, task: Signature, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        """Run a signature here, as workers would; return its result, None if there is nothing."""
+        """Run a signature in this process, and return its result, or None if it is empty."""
         return eager.apply(task, args, kwargs)
 
     @property
     def Task(self) -> type[Task[..., Any, Any]]:  # noqa: N802 - Celery's name
-        """The class of its tasks: the base for a program's own classes, which it may be set to."""
+        """The base class of the app's tasks. You can subclass it or replace it."""
         return self.task_cls
 
     @Task.setter
@@ -622,7 +629,7 @@ class AppPickler:
 
 
 def shared_task(function: Any = None, /, **options: Any) -> Any:
-    """Make a function a task of whichever app is current: for packages that have none."""
+    """Turn a function into a task of the current app, for packages without an app."""
     if function is None:
         return partial(shared_task, **options)
     name = f"{function.__module__}.{function.__name__}"

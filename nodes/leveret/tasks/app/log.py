@@ -18,7 +18,7 @@ FORMAT: Final = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
 class TaskFormatter(ColorFormatter):
     """Knows `%(task_id)s` and `%(task_name)s`, which are `???` outside of a task.
 
-    Example:
+    Examples:
         >>> record = logging.makeLogRecord({"msg": "ate the clover"})
         >>> TaskFormatter("[%(task_name)s] %(message)s", use_color=False).format(record)
         '[???] ate the clover'

@@ -16,7 +16,7 @@ __all__ = ["MapRoute"]
 class MapRoute:
     """Finds a task's route in a dictionary with names or patterns as keys.
 
-    Example:
+    Examples:
         >>> MapRoute({"feeds.*": {"queue": "feeds"}})("feeds.refresh")
         {'queue': 'feeds'}
     """

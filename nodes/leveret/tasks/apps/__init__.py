@@ -11,7 +11,7 @@ from leveret.tasks.signature import listed
 def as_flags(options: Mapping[str, object]) -> list[str]:
     """Return keyword arguments as options of a command.
 
-    Example:
+    Examples:
         >>> as_flags({"pool_cls": "solo", "queues": ["a", "b"], "beat": True, "purge": False})
         ['--pool=solo', '--queues=a,b', '--beat']
     """

@@ -45,7 +45,7 @@ class SchedulingError(Exception):
 class BeatLazyFunc:
     """An argument of a periodic task that is computed when the task is sent.
 
-    Example:
+    Examples:
         >>> evaluated([BeatLazyFunc(max, 1, 2), 3])
         [2, 3]
     """

@@ -138,7 +138,7 @@ def without_slips(options: Mapping[str, Any]) -> Mapping[str, Any]:
     Raises:
         TypeError: one of them has nearly the name of another one, which is told.
 
-    Example:
+    Examples:
         >>> without_slips({"cuntdown": 3})
         Traceback (most recent call last):
         TypeError: there is no option 'cuntdown': did you mean 'countdown'?
@@ -156,7 +156,7 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
         TypeError, ValueError, ImproperlyConfigured: one of them is wrong; the text says how it is
             written.
 
-    Example:
+    Examples:
         >>> checked({"priority": "5", "queue": None, "customer": "hare"})
         {'priority': 5, 'customer': 'hare'}
     """

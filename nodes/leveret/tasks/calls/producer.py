@@ -162,7 +162,7 @@ class Producer(Caller):
         return result
 
     def frozen(self, task: Signature) -> Any:
-        """Give all tasks in a signature their ids; return the result that it will have."""
+        """Assign IDs to all tasks of a signature, and return its future result."""
         return freeze(task, self, None)
 
     def call(
@@ -197,7 +197,7 @@ class Producer(Caller):
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Any:
-        """Do as `call`, in a task of trio or asyncio."""
+        """Like `call`, for trio or asyncio."""
         if self.has_results and self._postbox is None:
             await in_thread(self.reply_to)
         result, batch, key = await in_turns(self._batch(task, args, kwargs, options))
@@ -222,7 +222,7 @@ class Producer(Caller):
         task_id: Any = None,
         **options: Any,
     ) -> AsyncResult[Any]:
-        """Call a task by its name; it need not be known here."""
+        """Call a task by its name. This program doesn't have to import the task."""
         given = {"countdown": countdown, "eta": eta, "task_id": task_id}
         options.update((name, value) for name, value in given.items() if value is not None)
         task = Signature(name, args, kwargs, app=self, ignore_result=False)
@@ -240,10 +240,11 @@ class Producer(Caller):
         return signature(*args, **{"app": self, **options})
 
     def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> Outgoing:
-        """Return the message of one task's call.
+        """Return the message for a call of one task.
 
         Raises:
-            TypeError, ValueError: an argument has no form in the serializer; an option is wrong.
+            TypeError: an argument can't be serialized.
+            ValueError: an argument or an option is invalid.
         """
         return message_of(self, task, chain)
 

@@ -85,7 +85,7 @@ class Endpoint:
         self.close()
 
     def close(self) -> None:
-        """Say goodbye to the broker; the next call connects again."""
+        """Close the connection to the broker. The next call opens a new one."""
         link, self._link = self._link, None
         if link is not None:
             link.close()
@@ -100,7 +100,7 @@ class Endpoint:
 
     @property
     def has_results(self) -> bool:
-        """Whether results come back."""
+        """Whether the app stores results."""
         written = self.conf.result_backend
         if written is not self._backend[0]:
             self._backend = written, check_backend(written)
@@ -132,11 +132,12 @@ class Endpoint:
     async def open(
         self, *, name: str = "", connect_to: Connect = connect
     ) -> AsyncGenerator[TrioLink]:
-        """Have a program on trio call tasks by a connection of its own loop.
+        """Send tasks from the program's own trio event loop, during an `async with` block.
 
-        Without it calls work, too, by a thread. connect_to: for tests, as `leveret.client.connect`.
+        Outside such a block, a background thread sends them. `connect_to` replaces
+        `leveret.client.connect` in tests.
 
-        Example:
+        Examples:
             >>> async def main(app: App) -> None:
             ...     async with app.open():
             ...         result = await app.tasks["farm.add"].send(2, 2)
@@ -163,7 +164,7 @@ class Endpoint:
     # Results
 
     def reply_to(self) -> str | None:
-        """Return where workers tell results for this process; None without results."""
+        """Return the address to which workers send this process's results, or None."""
         if not self.has_results:
             return None
         known = self._postbox
@@ -200,7 +201,7 @@ class Endpoint:
         return self.replies.meta(task_id)
 
     def take_reply(self, reply: BaseMessage) -> None:
-        """Note a state that a worker has told."""
+        """Record a state that a worker has reported."""
         properties = reply.properties
         if self.replies.has_ended(properties.correlation_id or ""):
             return  # most results that were told directly come once more, when they are stored

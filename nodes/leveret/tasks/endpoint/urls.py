@@ -43,7 +43,7 @@ def broker_urls(written: object) -> list[str]:
     Raises:
         ImproperlyConfigured: one of them is of another kind of broker.
 
-    Example:
+    Examples:
         >>> broker_urls("pyamqp://ann:pw@a//;b:5673")
         ['amqp://ann:pw@a/%2F', 'amqp://b:5673/%2F']
     """
@@ -78,7 +78,7 @@ def with_parameters(url: str, tls: object = None, **given: object) -> str:
     Raises:
         ImproperlyConfigured: an option of TLS is not known.
 
-    Example:
+    Examples:
         >>> with_parameters("amqp://a/%2F", {"ca_certs": "ca.pem"}, heartbeat=10)
         'amqps://a/%2F?heartbeat=10&cacertfile=ca.pem'
     """
@@ -114,7 +114,7 @@ def store_of(written: object) -> str | None:
     Raises:
         ImproperlyConfigured: it names none that Celery has.
 
-    Example:
+    Examples:
         >>> store_of("redis://localhost"), store_of("rpc://")
         ('redis', None)
     """

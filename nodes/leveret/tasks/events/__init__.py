@@ -69,7 +69,7 @@ def queue_name() -> str:
 def events_in(body: bytes) -> list[dict[str, Any]]:
     """Return the events of a message: one, or those of several tasks together; none if it is none.
 
-    Example:
+    Examples:
         >>> events_in(b'{"type": "worker-online"}'), events_in(b"hare")
         ([{'type': 'worker-online'}], [])
     """
@@ -181,7 +181,7 @@ _OF_TASK: Final = frozenset(one.name for one in fields(Task)) - {
 class State:
     """The workers and the latest tasks, as far as their events tell.
 
-    Example:
+    Examples:
         >>> state = State()
         >>> _ = state.event({"type": "task-received", "uuid": "1", "name": "farm.add"})
         >>> _ = state.event({"type": "task-succeeded", "uuid": "1", "result": "4"})

@@ -36,7 +36,7 @@ class Connection:
 
     hostname: the broker's URL. opened: returns a channel; without it one is opened by the URL.
 
-    Example:
+    Examples:
         >>> def waiting(url: str) -> int:
         ...     with Connection(url) as connection:
         ...         return connection.default_channel.queue_declare("celery", passive=True)[1]
@@ -272,7 +272,7 @@ class Message:
 class Producer:
     """Sends messages that are no tasks.
 
-    Example:
+    Examples:
         >>> def tell(connection: Connection) -> None:
         ...     queue = Queue("news", Exchange("news"), routing_key="news")
         ...     producer = connection.Producer(serializer="json")

@@ -23,7 +23,7 @@ def noop(*_args: object, **_kwargs: object) -> None:
 def chunks(it: Iterable[T], n: int) -> Iterator[list[T]]:
     """Yield lists of `n` values each; the last one may be shorter.
 
-    Example:
+    Examples:
         >>> list(chunks(range(5), 2))
         [[0, 1], [2, 3], [4]]
     """
@@ -81,7 +81,7 @@ def memoize(
 class LRUCache(OrderedDict[Any, Any]):
     """A dictionary that forgets what was used longest ago. limit: how many values it keeps.
 
-    Example:
+    Examples:
         >>> cache = LRUCache(limit=2)
         >>> cache.update(hare=1, fox=2, owl=3)
         >>> list(cache)
@@ -109,7 +109,7 @@ class LRUCache(OrderedDict[Any, Any]):
 class lazy:  # noqa: N801 - Celery's name
     """A call that is made when its value is needed, each time anew.
 
-    Example:
+    Examples:
         >>> word = lazy(str.upper, "hare")
         >>> word(), maybe_evaluate(word), maybe_evaluate("fox")
         ('HARE', 'HARE', 'fox')

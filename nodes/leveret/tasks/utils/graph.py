@@ -13,7 +13,7 @@ __all__ = ["CycleError", "DependencyGraph"]
 class DependencyGraph:
     """Things, each with those that it depends on.
 
-    Example:
+    Examples:
         >>> graph = DependencyGraph([("soup", ["carrots", "water"]), ("carrots", ["field"])])
         >>> graph.topsort()[-1], graph.valency_of("soup")
         ('soup', 3)

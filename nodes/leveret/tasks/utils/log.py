@@ -55,7 +55,7 @@ _in_task: Final = _InTask()
 def get_task_logger(name: str) -> logging.Logger:
     """Return a logger for the tasks of a module.
 
-    Example:
+    Examples:
         >>> get_task_logger("farm").parent.name
         'celery.task'
     """

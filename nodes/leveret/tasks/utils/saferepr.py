@@ -8,7 +8,7 @@ from leveret.tasks.message import REPR_MAX, shortened
 def saferepr(o: object, maxlen: int | None = None, **_: object) -> str:
     """Return how a value is written in Python, cut to `maxlen` characters.
 
-    Example:
+    Examples:
         >>> saferepr("hare" * 9, maxlen=8)
         "'hare..."
     """

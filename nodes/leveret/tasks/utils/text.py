@@ -25,7 +25,7 @@ def abbr(S: str, max: int, ellipsis: str | bool = "...") -> str:  # noqa: A002, 
 def truncate(s: str, maxlen: int = 128, suffix: str = "...") -> str:
     """Return a text that is cut at the end of a word.
 
-    Example:
+    Examples:
         >>> truncate("hares eat clover", 12)
         'hares eat...'
     """

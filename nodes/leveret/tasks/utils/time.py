@@ -95,7 +95,7 @@ def maybe_timedelta(delta: float | timedelta | None) -> timedelta | None:
 def delta_resolution(moment: datetime, delta: timedelta) -> datetime:
     """Return a time cut to days, hours or minutes: the largest that `delta` has one of.
 
-    Example:
+    Examples:
         >>> delta_resolution(datetime(2030, 1, 2, 7, 30, 5), timedelta(hours=2)).isoformat()
         '2030-01-02T07:00:00'
     """
@@ -138,7 +138,7 @@ def humanize_seconds(
 ) -> str:
     """Return seconds for people.
 
-    Example:
+    Examples:
         >>> humanize_seconds(60), humanize_seconds(7200, "in", " "), humanize_seconds(0)
         ('1.00 minute', 'in 2.00 hours', 'now')
     """
@@ -191,7 +191,7 @@ def maybe_make_aware(
 class ffwd:  # noqa: N801 - Celery's name
     """What is added to a time so that it has these fields: the next Monday, the first at seven.
 
-    Example:
+    Examples:
         >>> (datetime(2030, 1, 2, 12, 0) + ffwd(weekday=0, hour=7)).isoformat()
         '2030-01-07T07:00:00'
     """

@@ -69,7 +69,7 @@ def verb(function: Verb) -> Verb:
 class Panel:
     """The commands that a program adds to its workers, as in Celery.
 
-    Example:
+    Examples:
         >>> @Panel.register(name="greet")
         ... def greet(state, name="hare"):
         ...     return {"ok": f"{state.hostname} greets {name}"}

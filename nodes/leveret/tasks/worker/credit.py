@@ -18,7 +18,7 @@ _WEIGHT: Final = 0.1
 class Credit:
     """Counts runs, and says how many messages may be unacknowledged.
 
-    Example:
+    Examples:
         >>> credit = Credit(4)
         >>> credit.count
         4

@@ -47,7 +47,7 @@ READY: Final = "ready"
 def how_ended(code: int | None) -> str:
     """Return in words how a process ended.
 
-    Example:
+    Examples:
         >>> how_ended(-9), how_ended(7)
         ('signal 9 (SIGKILL)', 'exit code 7')
     """

@@ -52,7 +52,7 @@ class Lost:
 class Record:
     """Notes what one worker runs; any of its threads may.
 
-    Example:
+    Examples:
         >>> from leveret.tasks.message import Request
         >>> record = Record()
         >>> request = Request("farm.add", "7")

@@ -30,7 +30,7 @@ def bounds(most: object, least: object = 1) -> Bounds:
     Raises:
         ImproperlyConfigured: there are none such.
 
-    Example:
+    Examples:
         >>> bounds("10", "3")
         Bounds(most=10, least=3)
     """
@@ -50,7 +50,7 @@ def bounds(most: object, least: object = 1) -> Bounds:
 class Scaling:
     """Says how many places there should be.
 
-    Example:
+    Examples:
         >>> scaling = Scaling(Bounds(10, 3))
         >>> scaling.places(now=0, places=3, running=3), scaling.places(now=1, places=6, running=4)
         (6, 6)

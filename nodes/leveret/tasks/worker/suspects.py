@@ -77,7 +77,7 @@ async def send_dead(channel: Channel, lost: Lost) -> None:
 class Suspects:
     """What one worker knows of them.
 
-    Example:
+    Examples:
         >>> suspects = Suspects()
         >>> suspects.heard({"runs": ["7.0"], "names": ["crash"], "until": time.time() + 60})
         >>> suspects.runs("7.0"), suspects.has_name("crash"), suspects.runs("8.0")

@@ -65,10 +65,11 @@ class Workflow(Definition, Generic[P, T]):
         return min(float(keep or 0), WAIT_MAX_S)
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
-        """Start a run.
+        """Start a run, and return it.
 
         Raises:
-            TypeError: the arguments do not fit. OperationalError: the broker did not take it.
+            TypeError: the arguments don't fit the function.
+            OperationalError: the broker didn't confirm the start.
         """
         return self.start(new_id(), *args, **kwargs)
 
@@ -79,11 +80,11 @@ class Workflow(Definition, Generic[P, T]):
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
-        """Do as `delay`, in a task of trio or asyncio."""
+        """Like `delay`, for trio or asyncio."""
         return await self.start_async(new_id(), *args, **kwargs)
 
     async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
-        """Do as `start`, in a task of trio or asyncio."""
+        """Like `start`, for trio or asyncio."""
         run, batch = self._start(id, args, kwargs)
         await self.app._send_async(batch)
         return run
@@ -173,7 +174,7 @@ class Run(Generic[T]):
         self._send(self._record(records.SIGNAL, name, payload))
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
-        """Do as `signal`, in a task of trio or asyncio."""
+        """Like `signal`, for trio or asyncio."""
         await self._send_async(self._record(records.SIGNAL, name, payload))
 
     def update(self, name: str, payload: object = True, *, timeout: float = ANSWER_WITHIN_S) -> Any:  # noqa: FBT002 - any value
@@ -181,7 +182,7 @@ class Run(Generic[T]):
         return self._ask(self._record(records.SIGNAL, name, payload), timeout)
 
     async def update_async(self, name: str, payload: object = True) -> Any:  # noqa: FBT002 - any value
-        """Do as `update`, in a task of trio or asyncio."""
+        """Like `update`, for trio or asyncio."""
         return await self._ask_async(self._record(records.SIGNAL, name, payload))
 
     def query(self, name: str, *args: object, timeout: float = ANSWER_WITHIN_S) -> Any:
@@ -189,7 +190,7 @@ class Run(Generic[T]):
         return self._ask(self._record(records.QUERY, name, args), timeout)
 
     async def query_async(self, name: str, *args: object) -> Any:
-        """Do as `query`, in a task of trio or asyncio."""
+        """Like `query`, for trio or asyncio."""
         return await self._ask_async(self._record(records.QUERY, name, args))
 
     def status(self, *, timeout: float = ANSWER_WITHIN_S) -> str:
@@ -197,7 +198,7 @@ class Run(Generic[T]):
         return str(self.query("", timeout=timeout))
 
     async def status_async(self) -> str:
-        """Do as `status`, in a task of trio or asyncio."""
+        """Like `status`, for trio or asyncio."""
         return str(await self.query_async(""))
 
     def cancel(self, *, force: bool = False) -> None:
@@ -208,7 +209,7 @@ class Run(Generic[T]):
         self._send(self._record(records.CANCEL, records.FORCED if force else ""))
 
     async def cancel_async(self, *, force: bool = False) -> None:
-        """Do as `cancel`, in a task of trio or asyncio."""
+        """Like `cancel`, for trio or asyncio."""
         await self._send_async(self._record(records.CANCEL, records.FORCED if force else ""))
 
     def _record(self, kind: str, name: str = "", value: object = None) -> Record:

@@ -13,7 +13,7 @@ __all__ = ["dumps", "loads", "register_type"]
 def dumps(value: Any, **_: object) -> str:
     """Return a value as JSON.
 
-    Example:
+    Examples:
         >>> import datetime
         >>> loads(dumps([datetime.date(2030, 1, 1)]))
         [datetime.date(2030, 1, 1)]
