@@ -78,7 +78,7 @@ def test_a_node_of_several_processes_says_that_its_page_is_off(tmp_path: Path) -
     flags = [Flag("--set", name, value) for name, value in settings.items()]
     config = load_config(folder=tmp_path, environment={}, flags=flags)
 
-    text = _welcome_of_processes(config, [7, 8])
+    text = _welcome_of_processes(config, [7, 8], has_guest=True)
 
     assert "off: 192.0.2.1:15672 is in use or not available" in text
     assert "http://" not in text
