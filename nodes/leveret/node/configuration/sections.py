@@ -88,8 +88,8 @@ class NodeSection:
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
-        "To join a cluster, set this to the `peers.listen` address of any member. You need `join`"
-        " and `token` only for the node's first start. The cluster chooses the node's `id`.",
+        "To join a cluster, set this to the `peers.listen` address of any member. It is used only"
+        " with an empty data folder, so keep it for a lost disk. The cluster chooses the `id`.",
     )
     token: bytes = TOKEN(
         b"",
@@ -278,7 +278,7 @@ class StorageSection:
 
 @dataclass(frozen=True, kw_only=True)
 class ConsensusSection:
-    """These settings control replication. Queues are replicated in sets, called Raft groups."""
+    """These settings control replication. A shard is a Raft group that stores many queues."""
 
     shards: int = INTEGER(
         8,
