@@ -185,9 +185,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         simulator="scene",
     ),
-    "repaired-with-any-entry": Mutation(
-        "a repair takes the entry before the damaged one",
-        Edit(_REPAIR + "protocol:respond", "command_at(index,", "command_at(max(index - 1, 1),"),
+    "repaired-with-nothing": Mutation(
+        "a repair gets an empty entry in place of the damaged one",
+        Edit(
+            _REPAIR + "protocol:respond", "term_at(index), command)", "term_at(index), bytes([1]))"
+        ),
         kinds=("garble",),
         seeds=(0,),
     ),

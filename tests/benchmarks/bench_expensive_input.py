@@ -70,7 +70,8 @@ class Attacker:
 
     async def carry_out(self, attack: Attack) -> None:
         for request in SET_UP:
-            await self._call(request)
+            answer = await self._call(request)
+            assert answer.startswith(b"HTTP/1.1 20"), (request, answer)
         async with trio.open_nursery() as nursery:
             for step in attack.steps:
                 with trio.move_on_after(STEP_S_MAX):
@@ -89,29 +90,33 @@ class Attacker:
         for request in TEAR_DOWN:
             await self._call(request)
 
-    async def _call(self, request: Http) -> None:
+    async def _call(self, request: Http) -> bytes:
         head = (
-            f"{request.method} {request.target} HTTP/1.1\r\nhost: fuzz\r\nconnection: close\r\n"
+            f"{request.method} {request.target} HTTP/1.1\r\nhost: localhost\r\n"
+            "connection: close\r\n"
             f"authorization: Basic {LOGIN}\r\naccept-encoding: gzip\r\n"
             f"content-length: {len(request.body)}\r\n\r\n"
         )
-        with trio.move_on_after(CALL_S_MAX) as limit:
-            await self._send(Send("http", head.encode() + request.body))
-        if limit.cancelled_caught:
-            print(f"still open after {CALL_S_MAX} s: {request.method} {request.target:.70}")
+        with trio.move_on_after(STEP_S_MAX if request in SET_UP else CALL_S_MAX):
+            return await self._send(Send("http", head.encode() + request.body))
+        print(f"still open after {CALL_S_MAX} s: {request.method} {request.target:.70}")
+        return b""
 
-    async def _send(self, step: Send) -> None:
+    async def _send(self, step: Send) -> bytes:
+        """Return the last bytes that came; of HTTP, the first ones."""
+
         async def send(data: bytes) -> None:
             with suppress(trio.BrokenResourceError):
                 for start in range(0, len(data), 65_536):
                     await stream.send_all(data[start : start + 65_536])
                     self._active_s = trio.current_time()
 
+        answer = b""
         port, data = self._ports.get(step.port, self._ports["http"]), step.data
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
             if step.port not in self._ports:
                 await send(
-                    b"GET /ws HTTP/1.1\r\nhost: fuzz\r\nupgrade: websocket\r\n"
+                    b"GET /ws HTTP/1.1\r\nhost: localhost\r\nupgrade: websocket\r\n"
                     b"connection: upgrade\r\n"
                     b"sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\nsec-websocket-version: 13\r\n"
                     b"sec-websocket-protocol: %b\r\n\r\n" % step.port.encode()
@@ -121,11 +126,13 @@ class Attacker:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send, data)
                 with suppress(trio.BrokenResourceError):
-                    async for _ in stream:
+                    async for received in stream:
+                        answer = bytes(received)
                         self._active_s = trio.current_time()
                         if step.port == "http":
                             break  # the work is done when the answer begins
                 nursery.cancel_scope.cancel()
+        return answer
 
 
 async def attack_for(given: argparse.Namespace, ports: dict[str, int]) -> list[tuple[float, str]]:
