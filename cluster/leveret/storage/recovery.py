@@ -150,7 +150,7 @@ class RecoveredGroup:
     def _cut_from(self, index: int) -> None:
         self._is_after_gap = False
         self.table.cut_from(index)
-        if self.fetched:  # a repaired entry is there, if its first record is gone
+        if self.fetched:  # it has the repaired entries whose first records were deleted
             cut = range(index, self.saved.last + 1)
             self.fetched = {at: row for at, row in self.fetched.items() if at not in cut}
         if self.damaged or self._doubtful:

@@ -180,13 +180,14 @@ class Repairer:
         if index > group.applied_index:
             reason = f"entry {index} of Raft group {group.number} is damaged"
             raise CorruptJournal("the journal", 0, reason)
-        if is_live and index not in group_log.lost:
-            group_log.lost.add(index)
+        if is_live and not group_log.lost:
             log.error(
                 "some waiting messages are damaged, and no node has a whole copy. Their queues "
                 "stop at them. To see what is lost and go on without it, run `leveret ctl repair`",
                 extra={"group": group.number, "entry": index},
             )
+        if is_live:
+            group_log.lost.add(index)
 
     async def _correct(self, group_log: GroupLog, index: int, is_last_resort: bool) -> bool:  # noqa: FBT001
         if group_log.damaged.get(index) is None and not is_last_resort:

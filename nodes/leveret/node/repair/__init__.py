@@ -1,1 +1,1 @@
-"""What a node does about damage in its data folder."""
+"""Repair of a node's data folder, and the salvage of data that no node has whole."""

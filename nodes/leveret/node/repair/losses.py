@@ -40,7 +40,7 @@ class LostMessages(msgspec.Struct, frozen=True):
 
 
 class Losses(msgspec.Struct, frozen=True):
-    """What an operator gives up with `leveret ctl repair`.
+    """The data that an operator gives up with `leveret ctl repair`.
 
     notes: losses that can't be counted, in sentences.
     entries: the groups and indexes of the entries that hold `messages`.
