@@ -284,11 +284,14 @@ def _attacks_10() -> Iterator[Attack]:
         return Described(Symbol("amqp:sql-filter"), text)
 
     long = Send("amqp", AMQP_LOGIN + _publish(headers={"a": "a" * 4000}) * 10)
-    for number, pattern in enumerate(["_" * 2000, "a_" * 1000]):
+    # A search in C makes no calls that could be counted, so the second one must be refused.
+    for number, (pattern, answer) in enumerate([("_" * 2000, b""), ("a_" * 1000, b"too long")]):
         filters = {f"f{n}": sql(f"a NOT LIKE '%{pattern}x%'") for n in range(7)}
-        yield Attack(
-            f"LIKE {number}", [long, Send("amqp", _login_10() + _receiver("s", **filters))]
-        )
+        reader = Send("amqp", _login_10() + _receiver("s", **filters), until=answer)
+        yield Attack(f"LIKE {number}", [long, reader])
+    reader = Send("amqp", _login_10() + _receiver("s"), until=b"x-conversion-error")
+    dense = Send("amqp", AMQP_LOGIN + _publish(headers={"x-a": [None] * 20_000}))
+    yield Attack("too many values to convert", [dense, reader])
     dense = Send("amqp", AMQP_LOGIN + _publish(headers={"a": [None] * 8_000}, app_id="a"))
     links = b"".join(_receiver("q", n, f=sql(f"b = {n}" + " " * 4000)) for n in range(100))
     yield Attack("many selectors", [Send("amqp", _login_10() + links), dense])
@@ -526,6 +529,9 @@ def route_attack(route: Route, seed: int) -> Attack:
             steps.append(
                 Http(method, path(), json.dumps(needed | {name: rng.choice(values)}).encode())
             )
+            if isinstance(_ordinary(one.annotation), dict):
+                dense = json.dumps(needed | {name: {"a": [{}] * 200_000}})
+                steps.append(Http(method, path(), dense.encode()))
         steps.append(Http(method, path(), b'{"a":[' + b"{}," * 300_000 + b"1]}"))
         steps.append(Http(method, path(), b"[" * 20_000))
     else:
