@@ -18,7 +18,9 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
 plugins:
-  - search
+  - search:
+      # A result must contain every word of the query, so the small words of a question count as gaps.
+      separator: '[\s\-_,:!?=\[\]()\\"`/]+|\.(?!\d)|\b(?:[Ww]hich|[Ww]hat|[Ww]hy|[Hh]ow|does|do|can|is|are|an?|the|I)\s'
   - mkdocstrings:
       handlers:
         python:

@@ -119,6 +119,8 @@ class Channel(Declarations):
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
 
+        It takes these arguments:
+
         - `body`: the message's bytes.
         - `routing_key`: what the exchange routes by. With the default exchange, it is the name of
           the queue.
