@@ -278,6 +278,11 @@ def test_the_table_fits_into_eighty_columns_with_large_numbers() -> None:
     assert line.endswith(" 123M  100k   100k   100k")
 
 
+@pytest.mark.parametrize("width", [80, 110, 120, 130])
+def test_a_dead_node_cuts_no_column_short(width: int) -> None:
+    assert "…" not in shown([up(1, groups=[group_here("leader", term=3)]), DEAD], width=width)
+
+
 def test_keys_work_at_once_on_a_terminal(tmp_path: Path) -> None:
     code = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
     cluster = [sys.executable, str(PROGRAM), str(cluster_ports()), str(tmp_path / "data")]

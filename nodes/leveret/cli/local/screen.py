@@ -20,7 +20,7 @@ _COLORS = {State.UP: "green", State.STARTING: "yellow", State.DOWN: "red"}
 REFRESH_PER_S: Final = 4.0
 LAG_MUCH: Final = 100
 """Entries that a node may lack while it keeps up under load."""
-WIDE: Final = 110
+WIDE: Final = 130
 """Columns of a terminal from which there is room for everything."""
 
 
