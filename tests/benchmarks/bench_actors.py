@@ -1,6 +1,7 @@
 """Cost of the actor kernel: a tell by burst size, an ask, a timer, an idle actor.
 
-Run by `make bench`. It prints a table and asserts nothing: what must not grow is counted in
+Run `python -m tests.benchmarks.bench_actors`.
+It prints a table and asserts nothing: what must not grow is counted in
 `tests/actors`, since a time on a shared machine proves little. The best of several short rounds is
 shown, in CPU time of the process, with the teller's own checkpoint as a line of its own.
 """

@@ -1,6 +1,7 @@
 """Cost of the journal: syncs under a busy loop, throughput, memory an entry, recovery.
 
-Run by `make bench`, on the disk of the temporary folder (set TMPDIR for another). It prints a
+Run `python -m tests.benchmarks.bench_journal`.
+It uses the disk of the temporary folder (set TMPDIR for another). It prints a
 table and asserts nothing: times on a shared machine prove little.
 """
 

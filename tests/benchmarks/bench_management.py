@@ -1,6 +1,7 @@
 """Cost of the HTTP API and of metrics to the node that answers, by the number of its queues.
 
-Run by `make bench`. It prints a table and asserts nothing. Shown is CPU time of the process, the
+Run `python -m tests.benchmarks.bench_management`.
+It prints a table and asserts nothing. Shown is CPU time of the process, the
 least of several calls, without the sockets: whatever else the machine does, the node pays this.
 """
 

@@ -1,6 +1,7 @@
 """Cost of brokers for tests: a start with its end, in memory and otherwise, and virtual time.
 
-Run by `make bench`. It prints a table and asserts nothing: what must not grow is counted in
+Run `python -m tests.benchmarks.bench_testing`.
+It prints a table and asserts nothing: what must not grow is counted in
 `tests/testing/test_costs.py`. Shown are the elapsed and the CPU time of all rounds together, and a
 yardstick: the CPU time of ten million additions here and now.
 """

@@ -1,6 +1,7 @@
 """What a message between nodes costs: both ends in one process, over loopback TCP.
 
-Run by `make bench`. Prints CPU µs a message (sender, kernel and receiver together) and MB/s, plain
+Run `python -m tests.benchmarks.bench_transport`.
+Prints CPU µs a message (sender, kernel and receiver together) and MB/s, plain
 and under TLS. Figures are to be compared within one run.
 """
 
