@@ -2,11 +2,13 @@
 
 import pytest
 
-from leveret.amqp.delivery import encode_record
+from leveret.amqp.delivery import Record, encode_record
 from leveret.amqp.properties import Properties
 from leveret.amqp10.errors import Failure
-from leveret.amqp10.messages import SECTIONS, converted, octets_of, section
+from leveret.amqp10.messages import SECTIONS, converted, fields_of, octets_of, section
 from leveret.amqp10.values import Symbol
+from leveret.stomp.headers import lines_of
+from leveret.stream.messages import UNVERIFIED_USER, record_of
 from tests.amqp10.talk import message
 from tests.amqp10.test_messages import PROPERTIES, ROUTE, back
 
@@ -41,3 +43,27 @@ def test_a_first_section_cannot_hide_behind_a_second():
 
 def test_the_sections_of_an_honest_sender_arrive():
     assert [None, b"clerk", "to"] == back(CLERK + section(0x75, b""))[PROPERTIES]
+
+
+@pytest.mark.parametrize("user_id", [None, "clerk"])
+def test_a_header_does_not_pass_for_the_user_in_stomp(user_id):
+    lines = lines_of(Properties(user_id=user_id, headers={"user-id": "boss"}).encode(0), "1.2")
+
+    assert (b"" if user_id is None else b"user-id:clerk\n") == lines
+
+
+BODY = section(0x75, b"body")
+
+
+@pytest.mark.parametrize("sent", [BOSS + BODY, BODY + BOSS, CLERK + BOSS + BODY, BOSS])
+def test_the_user_that_a_stream_client_names_is_marked_as_unverified(sent):
+    record = record_of("s", sent, "eu")
+    properties = Properties.decode(Record(record).header)
+
+    assert (None, "boss") == (properties.user_id, properties.headers[UNVERIFIED_USER])
+    assert "eu" == properties.headers["x-stream-filter-value"]
+    assert ("p", "user_id") not in fields_of(record)
+
+
+def test_the_other_properties_of_a_stream_client_stay():
+    assert "to" == fields_of(record_of("s", BOSS + BODY, None))["p", "to"]

@@ -114,6 +114,8 @@ def _lines(tail: bytes, version: str) -> bytes:
         if properties.delivery_mode == 2:
             found["persistent"] = "true"
         for name, value in (properties.headers or {}).items():
+            if name == "user-id":
+                continue  # it would pass for the property, which the broker has checked
             # Others have no one text, and RabbitMQ leaves them out, too.
             if isinstance(value, str | int) and not isinstance(value, bool):
                 found.setdefault(name, str(int(value) if isinstance(value, int) else value))

@@ -15,9 +15,12 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX, cut_shortstr
 from leveret.amqp.properties import Properties
 from leveret.amqp10.errors import Failure
-from leveret.amqp10.messages import Converted, converted, section, sections
+from leveret.amqp10.messages import PROPERTIES, Converted, converted, section, sections
 from leveret.amqp10.values import Reader, Symbol
 from leveret.broker.queues.leader.filters import VALUE_HEADER
+
+UNVERIFIED_USER: Final = "x-unverified-user-id"
+"""The header for a `user-id`: a chunk is stored unread, and doesn't say who published it."""
 
 _ANNOTATIONS: Final = 0x72
 _DATA: Final = 0x75
@@ -29,11 +32,16 @@ _Section = tuple[int, int, int, int]
 def record_of(stream: str, message: bytes, filter_value: str | None) -> bytes:
     """Return the stored form of a message. If it isn't AMQP 1.0, all its bytes are the body."""
     found = _converted(message)
+    added = {VALUE_HEADER: filter_value} if filter_value else {}
+    if found.user_id is not None:
+        added[UNVERIFIED_USER] = found.user_id.decode(errors="replace")
+        found = _converted(_without_user_id(message))
     header = found.header
-    if filter_value:
+    if added:
         with suppress(AmqpError):
             edited = EditedHeader(header)
-            edited[VALUE_HEADER] = filter_value
+            for name, value in added.items():
+                edited[name] = value
             if len(longer := edited.encode()) <= HEADER_BYTES_MAX:
                 header = longer
     exchange, key = found.route or ("", stream)
@@ -51,6 +59,18 @@ def _converted(message: bytes) -> Converted:
             except Failure as failure:
                 return _body_only(message, parts, failure)
     return Converted(_PERSISTENT.encode(len(message)), message, None, None)
+
+
+def _without_user_id(message: bytes) -> bytes:
+    """Return a message whose properties could be converted, with no `user-id` in them."""
+    parts, reader = [], Reader(message)
+    for code, at, start, end in sections(message):
+        if code == PROPERTIES:
+            given = reader.decode(start)[0]
+            parts.append(section(code, [*given[:1], None, *given[2:]]))
+        else:
+            parts.append(message[at:end])
+    return b"".join(parts)
 
 
 def _body_only(message: bytes, parts: list[_Section], failure: Failure) -> Converted:
