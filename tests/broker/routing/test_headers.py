@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from leveret.broker.routing.headers import HeadersMatcher, check_arguments
 from leveret.catalog.model import Binding
+from tests.support.calls import calls_of
 
 BINDING = Binding("/", "x", "queue", "q", "", b"arguments")
 MOMENT = datetime(2020, 1, 1, tzinfo=UTC)
@@ -160,3 +161,18 @@ def test_another_x_match_is_refused_with_the_text_of_rabbitmq(kind: object, deta
 def test_the_four_kinds_of_x_match_are_accepted(kind: str) -> None:
     check_arguments({"x-match": kind, "a": 1})
     check_arguments({"a": 1})
+
+
+@pytest.mark.parametrize(
+    "padding",
+    [{"a": [[None] * 5_000]}, {"other": [None] * 5_000}, dict.fromkeys(map(str, range(5_000)))],
+)
+def test_large_headers_cost_an_exchange_no_more_than_its_bindings(padding) -> None:
+    arguments, headers = {"x-match": "any", "a": [[1]], "b": 2}, {**padding, "b": 2}
+
+    assert matches(arguments, headers)
+    assert calls_of(lambda: matches(arguments, headers)) < 200
+
+
+def test_a_header_that_is_too_large_to_compare_is_still_present() -> None:
+    assert matches({"a": None}, {"a": [None] * 5_000})

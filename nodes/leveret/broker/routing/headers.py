@@ -7,6 +7,7 @@ decimal, a truth value only a truth value. A void value in the binding means "pr
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -74,6 +75,10 @@ class HeadersMatcher:
     def __init__(self, decode: Callable[[bytes], Mapping[str, object]]) -> None:
         self._decode = decode
         self._items: dict[tuple[str, object], _Item] = {}
+        self._names: Counter[str] = Counter()
+        """How often the bindings ask for each header."""
+        self._values_max = 1
+        """No binding asks for a header with more values, so larger ones needn't be read."""
         self._bound: dict[Binding, _Item | None] = {}
         """Where in `all` each binding is, if it is in one."""
         self._always: dict[Binding, None] = {}
@@ -83,6 +88,9 @@ class HeadersMatcher:
         if binding in self._bound:
             return
         needs_all, names = _wanted(self._decode(binding.arguments))
+        self._names.update(name for name, _ in names)
+        # Each value takes at least one byte.
+        self._values_max = max(self._values_max, len(binding.arguments))
         items = [self._items.setdefault(name, _Item()) for name in names]
         place = None
         if not needs_all:
@@ -110,13 +118,19 @@ class HeadersMatcher:
             item.uses -= 1
             if not item.uses:
                 del self._items[name]
+            self._names[name[0]] -= 1
+            if not self._names[name[0]]:
+                del self._names[name[0]]
 
     def match(self, routing_key: str, headers: Mapping[str, object]) -> Iterable[Binding]:
         found = self._always.copy()
+        # One message may pass many exchanges, so its size must not decide what each of them costs.
+        names: Iterable[str] = headers if len(headers) <= len(self._names) else self._names
         items = [
             item
-            for name, value in headers.items()
-            for normal in (None, _normal(value))
+            for name in names
+            if name in headers and name in self._names
+            for normal in self._forms(headers[name])
             if (item := self._items.get((name, normal))) is not None
         ]
         there = set(items)
@@ -126,6 +140,25 @@ class HeadersMatcher:
                 if wanted <= there:
                     found[binding] = None
         return found
+
+    def _forms(self, value: object) -> tuple[object, ...]:
+        """Return what a binding may ask for to match `value`: "present", or its normal form."""
+        if isinstance(value, list | dict) and _has_more_values(value, self._values_max):
+            return (None,)
+        return None, _normal(value)
+
+
+def _has_more_values(value: object, limit: int) -> bool:
+    """Say whether arrays and tables hold more than `limit` values, without reading more."""
+    pending = [value]
+    while pending:
+        one = pending.pop()
+        if isinstance(one, list | dict):
+            limit -= len(one)
+            if limit < 0:
+                return True
+            pending += one.values() if isinstance(one, dict) else one
+    return False
 
 
 def unmet(arguments: Mapping[str, object], headers: Mapping[str, object]) -> list[str]:
