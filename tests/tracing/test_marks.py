@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -9,6 +10,7 @@ from leveret.amqp.delivery import encode_record, encode_route, with_header
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties, with_table_entry
 from leveret.broker.tracing import marks
+from tests.support.calls import calls_of
 
 NAMES = st.sampled_from(["task", "id", "argsrepr", "kwargsrepr", "told-task", "at_ms", "other"])
 VALUES = st.one_of(st.text(max_size=20), st.integers(0, 2**40), st.just("x" * 5_000), st.none())
@@ -46,3 +48,14 @@ def test_malformed_headers_give_a_short_mark_that_keeps_the_message_id(propertie
     assert marks.read_mark(marks.short_mark(record) or mark).text("argsrepr") == ""
     if not pieces:
         assert marks.read_mark(mark).message_id == (properties.message_id or "")
+
+
+@pytest.mark.parametrize("padding", [{"a": [None] * 20_000}, dict.fromkeys(map(str, range(9_000)))])
+def test_a_mark_of_large_headers_is_cheap_and_names_the_task(padding) -> None:
+    headers = {"first": "kept", **padding, "task": "add", "id": "7", "retries": 2}
+    record = stored(Properties(content_type="text/plain", headers=headers).encode(0))
+
+    marked = marks.read_mark(marks.full_mark(record))
+
+    assert ("7", "2", "kept") == (marked.task_id, marked.text("retries"), marked.text("first"))
+    assert calls_of(lambda: marks.full_mark(record)) < 3_000

@@ -197,10 +197,10 @@ def encode_table(table: Mapping[str, Value], depth_max: int = DEPTH_MAX) -> byte
     return b"".join(parts)
 
 
-def split_table(octets: bytes) -> dict[str, bytes]:
+def split_table(octets: bytes, count_max: int = -1) -> dict[str, bytes]:
     """The names in the table that `octets` are, with the wire forms of their values.
 
-    The inside of the values is not looked at.
+    The inside of the values is not looked at. count_max: read only so many fields.
 
     Raises:
         AmqpError: 502, it is malformed.
@@ -208,7 +208,8 @@ def split_table(octets: bytes) -> dict[str, bytes]:
     values: dict[str, bytes] = {}
     try:
         at, end = _bounds(octets, 0, len(octets))
-        while at < end:
+        while at < end and count_max:
+            count_max -= 1
             start = at + 1 + octets[at]
             name = octets[at + 1 : start].decode("utf-8", "surrogateescape")
             at = _behind_value(octets, start, end)

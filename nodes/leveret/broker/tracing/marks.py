@@ -12,14 +12,15 @@ Marks are made for every task, so they are cut out of the stored message without
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 from zlib import crc32
 
 from leveret.amqp.delivery import places_of
 from leveret.amqp.editing import EditedHeader
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.fields import Value
+from leveret.amqp.fields import Value, decode_value, encode_shortstr, split_table
 from leveret.amqp.properties import CONTENT_ENCODING, CONTENT_TYPE, HEADER_MIN, HEADERS, Properties
 
 ALWAYS: Final = (b"taskS", b"\x05at_msl")
@@ -30,6 +31,8 @@ HEADER_MAX: Final = 4096
 """A longer content header loses its long values."""
 VALUE_MAX: Final = 200
 """Characters of a value that isn't long."""
+NAMES_MAX: Final = 100
+"""Headers of a long content header that are read."""
 SAMPLES: Final = 1 << 32
 """`sample_of` returns numbers below this."""
 
@@ -90,33 +93,55 @@ def short_mark(record: Octets) -> bytes | None:
 def sample_of(record: Octets) -> int:
     """Return a number that is the same for a message on every node, and at every delivery."""
     header_at, body_at = places_of(record)
-    present = record[header_at + 12] << 8
-    at = header_at + HEADER_MIN
-    if present & CONTENT_TYPE:
-        at += 1 + record[at]
-    if present & CONTENT_ENCODING:
-        at += 1 + record[at]
-    if present & HEADERS:
+    at, has_table = _table_at(record, header_at)
+    if has_table:
         at += 4  # a queue that counts deliveries changes the length of the table
     # CRC-32 is linear, so ids that count up would be sampled in patterns without the factor.
     return crc32(_DELIVERY_COUNT.sub(b"", record[at : body_at + 64])) * 0x9E3779B1 % SAMPLES
 
 
+def _table_at(octets: Octets, header_at: int) -> tuple[int, bool]:
+    """Return the place for the table in a content header, and whether it has one."""
+    present = octets[header_at + 12] << 8
+    at = header_at + HEADER_MIN
+    if present & CONTENT_TYPE:
+        at += 1 + octets[at]
+    if present & CONTENT_ENCODING:
+        at += 1 + octets[at]
+    return at, bool(present & HEADERS)
+
+
+def _short_values(header: bytes) -> Iterator[tuple[str, Value]]:
+    """Yield a task's ids and the first headers, at a cost that doesn't grow with the others."""
+    at, has_table = _table_at(header, 0)
+    if not has_table:
+        return
+    table = header[at : at + 4 + int.from_bytes(header[at : at + 4])]
+    first = split_table(table, NAMES_MAX)
+    for name in (*_KEPT_FIRST, *first):
+        octets = first.get(name, b"")
+        if not octets and len(first) == NAMES_MAX:
+            octets = table.partition(encode_shortstr(name))[2]
+        if octets[:1] not in {b"", b"A", b"F"}:  # arrays and tables take long to decode
+            with suppress(AmqpError):
+                yield name, decode_value(octets)
+
+
 def _shortened(header: bytes) -> bytes:
     """Return a content header that has only the ids and the short headers of a long one."""
     try:
-        edited, properties = EditedHeader(header), Properties.decode(header)
+        properties = Properties.decode(header)
         kept = Properties(
             message_id=properties.message_id,
             correlation_id=properties.correlation_id,
             reply_to=properties.reply_to,
         )
+        values = list(_short_values(header))
     except AmqpError:
         return Properties().encode(0)
     headers: dict[str, Value] = {}
     room = HEADER_MAX // 2
-    for name in (*_KEPT_FIRST, *edited.names[:100]):
-        value = edited.get(name)
+    for name, value in values:
         if isinstance(value, (str, int)) and len(str(value)) <= VALUE_MAX:
             room -= len(name) + len(str(value))
             if room < 0:
