@@ -208,6 +208,8 @@ def test_an_invalid_filter_is_refused_with_the_reason(wanted: object, reason: st
         "id * 1 = 9007199254740993 AND id / 1 <> 9007199254740992 AND id % 2 = 1",
         "-7 / 2 = -3 AND -7 % 2 = -1 AND 7 / 2.0 = 3.5 AND 7f / 2 = 3.5",
         "id > 57L AND 0x1F = 31 AND 017 = 15",
+        """"id" > 1 AND "no-such" is null AND "JMSXUserID" = "ada" AND 'a' IN ("a", "b")""",
+        "über IS NULL",
     ],
 )
 def test_selectors_have_the_fields_and_numbers_of_jms(selector: str) -> None:

@@ -50,7 +50,7 @@ _TOKENS: Final = re.compile(
     (?P<binary>0x[0-9A-Fa-f]+)
   | (?P<number>(?:\d+\.\d*|\.\d+|\d+)(?:[eE][+-]?\d+)?)
   | (?P<text>'(?:[^']|'')*'|"(?:[^"]|"")*")
-  | (?P<name>\[[^\]]+\]|[A-Za-z_$][\w$]*(?:\.[A-Za-z_$][\w$]*)*)
+  | (?P<name>\[[^\]]+\]|(?!\d)[\w$]+(?:\.(?!\d)[\w$]+)*)
   | (?P<sign><>|!=|<=|>=|[=<>+\-*/%(),])
 )""",
     re.VERBOSE,
@@ -66,6 +66,9 @@ _SECTIONS: Final = {
     "a": "a",
     "application_properties": "a",
 }
+_AFTER_A_NAME: Final = frozenset(
+    {*"=<>+-*/%", "<>", "!=", "<=", ">=", "IS", "NOT", "LIKE", "IN", "BETWEEN"}
+)
 _JMS_NUMBER: Final = re.compile(r"[lLfFdD]\b")
 _OF_JMS: Final[dict[str, tuple[tuple[str, str], Callable[[Any], object]]]] = {
     "JMSCorrelationID": (("p", "correlation_id"), lambda value: value),
@@ -102,7 +105,9 @@ def compile_sql(
     if is_jms and not text.strip():
         return lambda _: True  # JMS takes an empty selector for none
     tokens = _tokens(text, is_jms=is_jms)
-    parser = _Parser(list(map(_from_jms, tokens)) if is_jms else tokens, now_ms, is_jms=is_jms)
+    if is_jms:
+        tokens = list(map(_from_jms, tokens, [*tokens[1:], _Token("end", "")]))
+    parser = _Parser(tokens, now_ms, is_jms=is_jms)
     condition = parser.condition()
     parser.end()
     return lambda fields: condition(fields) is True
@@ -127,9 +132,14 @@ def _tokens(text: str, *, is_jms: bool) -> list[_Token]:
     return found
 
 
-def _from_jms(token: _Token) -> _Token:
+def _from_jms(token: _Token, following: _Token) -> _Token:
     """Translate a token of JMS, which has keywords in any case and its own names for fields."""
     kind, text = token
+    if text.startswith('"') and following.text.upper() in _AFTER_A_NAME:
+        # Qpid and Artemis quote names like this. As a string, `"a-b" <> 'c'` would always be true.
+        kind, text = "name", _unquoted(text)
+        if not text.startswith("JMS"):
+            return _Token(kind, f"[{text}]")
     if kind == "binary":
         return _Token("hex", text)
     if kind == "number" and re.fullmatch("0[0-7]+", text):
