@@ -420,6 +420,32 @@ async def test_definitions_are_taken_from_a_form(autojump_clock) -> None:
     assert (204, 400, ["q"]) == (taken.status, empty.status, [queue["name"] for queue in queues])
 
 
+async def test_a_form_of_many_or_nested_parts_is_refused_unread(autojump_clock) -> None:
+    field = b'--edge\r\ncontent-disposition: form-data; name="%b"\r\n%b\r\n%b\r\n'
+    many = field % (b"other", b"", b"1") * 100 + field % (b"file", b"", b"{}")
+    nested = field % (b"file", b"content-type: multipart/mixed; boundary=in\r\n", b"--in\r\n\r\n{}")
+    headers = {"content-type": "multipart/form-data; boundary=edge"}
+    async with managed() as here:
+        for form in (many, nested):
+            answer = await here.api.call(
+                "POST", "/api/definitions", form + b"--edge--", headers=headers
+            )
+
+            assert 400 == answer.status
+
+
+async def test_arguments_of_very_long_numbers_are_refused(autojump_clock) -> None:
+    numbers = ",".join(["9" * 4_000] * 400)
+    async with managed() as here:
+        await here.api.call("PUT", "/api/queues/%2F/q", {})
+        answers = [
+            await here.api.call("POST", "/api/tasks/%2F", {"task": "t", "queue": "q", "args": args})
+            for args in (f"[{numbers}]", f'["{numbers}"]')
+        ]
+
+    assert [413, 200] == [answer.status for answer in answers]
+
+
 async def test_the_cluster_gets_another_name(autojump_clock) -> None:
     async with managed() as here:
         named = await here.api.call("PUT", "/api/cluster-name", {"name": "warren"})

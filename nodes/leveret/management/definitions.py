@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from email import message_from_bytes
+import re
+from email.parser import BytesHeaderParser
 from email.policy import HTTP
 from functools import partial
 from typing import Any, Final
@@ -35,6 +36,10 @@ from leveret.processors import COMPONENT
 
 VALUE_BYTES_MIN: Final = 5
 """The average value in a file of definitions has a name, so it is longer than this."""
+FORM_PARTS_MAX: Final = 16
+PART_HEAD_BYTES_MAX: Final = 2048
+
+_EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 
 
 @route("GET /api/definitions", "GET /api/definitions/{vhost}", "GET /api/all-configuration")
@@ -75,11 +80,19 @@ def _uploaded(kind: str, octets: bytes) -> bytes:
     Raises:
         CallError: there is none.
     """
-    form = message_from_bytes(f"content-type: {kind}\r\n\r\n".encode() + octets, policy=HTTP)
-    for part in form.iter_parts():
+    # Only headers go to `email`, which takes minutes for a form of many parts or lines.
+    parse = BytesHeaderParser(policy=HTTP).parsebytes
+    boundary = parse(f"content-type: {kind[:PART_HEAD_BYTES_MAX]}".encode()).get_boundary("")
+    delimiter = b"\n--" + boundary.encode(errors="replace")
+    for raw in (b"\n" + octets).split(delimiter, FORM_PARTS_MAX + 1)[1 : FORM_PARTS_MAX + 1]:
+        gap = _EMPTY_LINE.search(raw, 0, PART_HEAD_BYTES_MAX)
+        if gap is None:
+            continue
+        part = parse(raw[: gap.end()].lstrip())
         if part.get_filename() or part.get_param("name", header="content-disposition") == "file":
+            part.set_payload(raw[gap.end() :].removesuffix(b"\r"))
             content = part.get_payload(decode=True)
-            assert isinstance(content, bytes), "it has no parts itself"
+            assert isinstance(content, bytes), "a payload of bytes is decoded to bytes"
             return content
     raise bad_request("the uploaded form contains no file")
 

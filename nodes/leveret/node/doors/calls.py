@@ -28,6 +28,8 @@ FIELDS_BYTES_MAX: Final = 1 << 20
 """Of a body that is no message and no file: names, patterns and arguments are parsed further."""
 VALUES_MAX: Final = 50_000
 """Values in a JSON body. Each takes up to 100 bytes of memory, and can be written in two."""
+DIGITS_PER_VALUE: Final = 24
+"""On average. That is enough for any float or 64-bit integer."""
 SCANNED_BYTES: Final = 256 << 10
 
 
@@ -192,11 +194,11 @@ async def check_values(text: bytes, values_max: int = VALUES_MAX) -> None:
     """Count the values in JSON without decoding them.
 
     Raises:
-        CallError: they are too many.
+        CallError: they are too many, or their numbers are too long.
     """
     if len(text) <= values_max:
         return
-    count, is_in_string, rest = 0, False, b""
+    count, digits, is_in_string, rest = 0, 0, False, b""
     async for start in paced(range(0, len(text), SCANNED_BYTES)):
         part = (rest + text[start : start + SCANNED_BYTES]).replace(b"\\\\", b"")
         rest = b"\\" if part.endswith(b"\\") else b""
@@ -206,6 +208,11 @@ async def check_values(text: bytes, values_max: int = VALUES_MAX) -> None:
         count += sum(map(outside.count, b",[{"))
         if count > values_max:
             reason = f"the JSON in this request can have at most {values_max} values"
+            raise CallError(413, "payload_too_large", reason)
+        # The time to read or write a number grows with the square of its length.
+        digits += len(outside) - len(outside.translate(None, b"0123456789"))
+        if digits > (digits_max := DIGITS_PER_VALUE * values_max):
+            reason = f"the numbers in this request can have at most {digits_max} digits in all"
             raise CallError(413, "payload_too_large", reason)
 
 
