@@ -171,6 +171,17 @@ def _amqp_requests(rng: Random) -> Iterator[bytes]:
     yield _frame(1, spec.BasicPublish().encode() + rng.randbytes(120 * KIB))
 
 
+def _dead_letters() -> Attack:
+    arguments = {"x-message-ttl": 500, "x-dead-letter-exchange": "amq.fanout"}
+    steps: list[Send | Http] = [
+        _put("/queues/fuzz/brief", durable=True, arguments=arguments),
+        _put("/bindings/fuzz/e/amq.topic/q/brief", "POST", routing_key="k"),
+        _put("/bindings/fuzz/e/amq.fanout/q/s", "POST"),
+    ]
+    dense = _publish(headers=dict.fromkeys(map(str, range(4_000))))
+    return Attack("dense dead letters", [*steps, Send("amqp", AMQP_LOGIN + dense * 20)])
+
+
 # AMQP 1.0
 
 
@@ -479,6 +490,7 @@ def protocol_attacks(seed: int) -> Iterator[Attack]:
         yield Attack(f"SASL {number}", [Send("amqp", _sasl(b"", value), 40, is_refused=True)])
     yield from _attacks_10()
     yield from _stream_attacks()
+    yield _dead_letters()
 
 
 # HTTP

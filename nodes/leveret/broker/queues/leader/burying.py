@@ -11,14 +11,16 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from typing import Final, cast
 from weakref import WeakMethod
 
-from leveret.actors import Ref, tell
+from leveret.actors import Pacer, Ref, tell
+from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.broker.publishing.run import ConnectionMessage
 from leveret.broker.queues.dead_letters import DeadLetter, Reason
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.messages import ForLead
+from leveret.broker.queues.messages import ForLead, GoOn
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import QueueContext, QueueLog, read_record
 from leveret.storage import DamagedEntry
@@ -30,6 +32,8 @@ log = logging.getLogger(__name__)
 UNDER_WAY_MAX: Final = 250
 """Dead letters that are under way at a time: a million that expire together must not all be in
 memory, nor hold others up. Each takes some 50 µs."""
+PACED_BYTES_MIN: Final = 1_024
+"""A message of this size may have so many headers that it takes much longer."""
 AGAIN_MS: Final = 1_000
 """After this some of those that wait are published again."""
 AGAIN_MAX: Final = 32
@@ -74,6 +78,15 @@ class Burying:
         self.again_ms: int | None = None
         """When some of that is tried again: `look` is to be called then. None: there is none."""
         self._told_ms: int | None = None
+        self._pacer = Pacer()
+        self._is_deferred = False
+        """It waits while other clients are served."""
+        self._is_resumed = False
+
+    @property
+    def wants_look(self) -> bool:
+        """Whether `look` may have something to do."""
+        return self._is_resumed or self.again_ms is not None
 
     @property
     def kept(self) -> tuple[int, int]:
@@ -118,6 +131,9 @@ class Burying:
 
     def look(self, now_ms: int) -> int | None:
         """Try some of those that wait, if it is time; return when to look again."""
+        if self._is_resumed:
+            self._is_deferred = self._is_resumed = False
+            self._go_on()
         if self.again_ms is not None and self.again_ms <= now_ms:
             self.again_ms = now_ms + AGAIN_MS
             self._try_again(AGAIN_MAX)
@@ -153,9 +169,13 @@ class Burying:
                 },
             )
 
+    def _resume(self) -> None:
+        self._is_resumed = True
+        tell(self._ref, GoOn())
+
     def _go_on(self) -> None:
         """Publish as many as may be under way; without an exchange they are lost, or wait."""
-        if not self._dead:
+        if not self._dead or self._is_deferred:
             return
         features, context = self._features, self._context
         name = features.dead_letter_exchange
@@ -173,22 +193,32 @@ class Burying:
                 self._wait(sequence, reason)
                 continue
             if name is not None:
+                size_bytes = min(location.size, HEADER_BYTES_MAX)
+                is_paced = size_bytes >= PACED_BYTES_MIN
+                if is_paced and self._pacer.must_wait(size_bytes):
+                    self._dead.appendleft((sequence, reason))
+                    self._is_deferred = True
+                    self._pacer.defer(size_bytes, self._resume)
+                    break
                 try:
                     stored = read_record(self._log, location)
                 except DamagedEntry:  # until it is repaired
                     self._wait(sequence, reason, is_refused=False)
                     continue
-                letter = DeadLetter(
-                    self._state.uid,
-                    sequence,
-                    bytes(self._annotations.merged(self._state, sequence, stored, is_dead=True)),
-                    ref=cast("Ref[ConnectionMessage]", self._ref),
-                    features=features,
-                    reason=reason,
-                    now_s=self._log.now_ms() // 1000,
-                    buried_by=self,
-                    stored_in=self._stored_in.pop(sequence, frozenset()),
-                )
+                with self._pacer.timing(size_bytes) if is_paced else nullcontext():
+                    letter = DeadLetter(
+                        self._state.uid,
+                        sequence,
+                        bytes(
+                            self._annotations.merged(self._state, sequence, stored, is_dead=True)
+                        ),
+                        ref=cast("Ref[ConnectionMessage]", self._ref),
+                        features=features,
+                        reason=reason,
+                        now_s=self._log.now_ms() // 1000,
+                        buried_by=self,
+                        stored_in=self._stored_in.pop(sequence, frozenset()),
+                    )
                 if sequence not in self._tried:
                     context.recorder.left(
                         letter.source, "dead_lettered", letter.records, reason, name

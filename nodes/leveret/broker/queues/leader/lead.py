@@ -207,7 +207,7 @@ class Lead:
             has_lives
             or features.expires_ms is not None
             or self.lifetime.grace_ends_ms is not None
-            or self.burying.again_ms is not None
+            or self.burying.wants_look
             or dispatcher.single.recall_until_ms > now_ms
             or self._timeouts.next_look_ms is not None
             or (self._may_read_ahead and self._read_ahead.next_look_ms is not None)
