@@ -423,3 +423,65 @@ def test_small_files_may_be_damaged_too(name: str) -> None:
         assert ALL == await consume(world, A)
 
     play(main, nodes=1)
+
+
+@pytest.mark.parametrize("harm", [garble, zero])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_scrub_rewrites_damaged_entries_that_are_in_the_cache(harm: Harm, nodes: int) -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        await trio.sleep(30)  # an idle node seldom looks for files to delete
+        for node in world.nodes:
+            harm(world, node, 145)
+        await ask(world, scrub, start=True)
+        await trio.sleep(1)
+
+        found = await ask(world, scrub, start=False)
+        assert [(False, True)] * nodes == [(n.is_running, n.repaired > 0) for n in found.nodes]
+        assert await is_whole_again(world)
+        await stop(world, *world.nodes)
+        assert await start(world, *world.nodes)
+        assert ALL == await consume(world, A)
+
+    play(main, nodes=nodes)
+
+
+def test_a_scrub_notices_a_deleted_file_that_is_still_open() -> None:
+    async def main(world: World) -> None:
+        await filled(world)
+        await ask(world, scrub, start=True)
+        await trio.sleep(1)
+        name, _ = place(world, A, body(20))
+        world.replicas(A).journal.files.open(int(name[-20:-4]))
+        world.hosts[A].disk.remove(name)
+        forget_caches(world)
+
+        await ask(world, scrub, start=True)
+        await trio.sleep(1)
+
+        assert 1 == world.replicas(A).journal.damaged_files
+        assert await is_whole_again(world)
+        await stop(world, A)
+        assert await start(world, A)
+        assert ALL == await consume(world, A)
+
+    play(main, nodes=1)
+
+
+def test_an_idle_group_gets_rid_of_a_damaged_entry_at_the_end_of_its_log() -> None:
+    async def main(world: World) -> None:
+        await filled(world, 1)
+        assert [0] == await consume(world, A)
+        group_log = world.replicas(A).journal.log(1)
+        row = group_log.row(group_log.last_index - 1)
+        world.hosts[A].has_bad_disk = True
+        world.hosts[A].disk.overwrite(segment_name(row.segment), row.offset + 40, b"garbled")
+        forget_caches(world)
+
+        await ask(world, scrub, start=True)
+        await trio.sleep(1)
+
+        assert 1 == world.replicas(A).journal.damaged_files
+        assert await is_whole_again(world)
+
+    play(main, nodes=1)

@@ -21,6 +21,10 @@ class SegmentFiles:
         self._disk = disk
         self._open: OrderedDict[int, ReadFile] = OrderedDict()
 
+    def anew(self) -> SegmentFiles:
+        """Return a reader with no open files: one that was deleted stays readable while open."""
+        return SegmentFiles(self._disk)
+
     def read_entry(self, group: int, row: Row) -> bytes | None:
         """Return the command of an entry; None if the segment holds something else there."""
         try:

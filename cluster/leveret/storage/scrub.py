@@ -11,6 +11,7 @@ import trio
 
 from leveret.storage.errors import DamagedEntry
 from leveret.storage.journal import Journal
+from leveret.storage.log import GroupLog
 from leveret.storage.records import HEADER_BYTES, parse, parse_header
 from leveret.storage.snapshots import Snapshots
 
@@ -27,6 +28,7 @@ class Scrubber:
     bytes_per_s: how fast a pass reads, at most.
     on_bad_snapshot: told the group whose snapshot has to be saved again.
     done_bytes, total_bytes: of the pass that is running, or else of the last one.
+    repaired: the damaged entries that were written again from memory.
     """
 
     def __init__(
@@ -38,12 +40,13 @@ class Scrubber:
         on_bad_snapshot: Callable[[int], None],
     ) -> None:
         self._journal = journal
+        self._files = journal.files.anew()
         self._snapshots = snapshots
         self._bytes_per_s = bytes_per_s
         self._on_bad_snapshot = on_bad_snapshot
         self._wanted = trio.Event()
         self.is_running = False
-        self.passes = self.done_bytes = self.total_bytes = 0
+        self.passes = self.done_bytes = self.total_bytes = self.repaired = 0
 
     def start(self) -> None:
         """Begin a pass now, unless one is running."""
@@ -74,10 +77,13 @@ class Scrubber:
             await trio.sleep(size / self._bytes_per_s)
         for number, size in sorted(sizes.items()):
             done_bytes = self.done_bytes
-            offset = await self._first_damage(number, size)
-            if offset is not None:
-                journal.condemn(number, offset)
-                await self._check_entries(number)
+            try:
+                offset = await self._first_damage(number, size)
+                if offset is not None:
+                    journal.condemn(number, offset)
+                    await self._check_entries(number)
+            finally:
+                self._files.close_all()
             self.done_bytes = done_bytes + size
         self.passes += 1
         log.info(
@@ -90,7 +96,7 @@ class Scrubber:
         offset, step = 0, _STEP_BYTES
         while offset < size and number in self._journal.durable_sizes():
             try:
-                file = self._journal.files.open(number)
+                file = self._files.open(number)
             except FileNotFoundError:
                 return 0
             step = min(step, size - offset)
@@ -113,11 +119,22 @@ class Scrubber:
         return None
 
     async def _check_entries(self, number: int) -> None:
-        """Read each entry of a damaged segment: its log notes those that are damaged."""
+        """Read each entry of a damaged segment, and see to those that are damaged."""
         for group_log in self._journal.logs:
             for index in group_log.table.entries_in(number):
-                if index in group_log:
-                    size = 0
-                    with suppress(DamagedEntry):
-                        size = len(group_log.command_at(index, is_passing=True))
-                    await trio.sleep((size + _RECORD_COST_BYTES) / self._bytes_per_s)
+                row = group_log.row(index)
+                if row is None or row.segment != number:
+                    continue
+                if self._files.read_entry(group_log.number, row) is None:
+                    self._rescue(group_log, index)
+                await trio.sleep((row.length + _RECORD_COST_BYTES) / self._bytes_per_s)
+        await self._journal.wait_durable(self._journal.appended)
+
+    def _rescue(self, group_log: GroupLog, index: int) -> None:
+        """Write an entry again if this process still has it; else its log notes the damage."""
+        with suppress(DamagedEntry):
+            size = len(group_log.command_at(index, is_passing=True))
+            # As in `reclaim`, which moves the others later.
+            if index <= group_log.commit_index and size < self._journal.room_bytes // 2:
+                group_log.move(index)
+                self.repaired += 1

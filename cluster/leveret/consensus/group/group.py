@@ -164,9 +164,13 @@ class Group(Actor[GroupMessage]):
 
     def submitted(self, done: Callable[[], None]) -> None:
         """Call `done` once all that was submitted here before now is applied here."""
-        if not self.member.outbox.pending_bytes:
+        if self.member.outbox.pending_bytes:
+            self.submit_nothing(done)
+        else:
             done()
-            return
+
+    def submit_nothing(self, done: Callable[[], None]) -> None:
+        """Submit a command that the machine never sees; call `done` once it is applied here."""
         self.member.outbox.add(b"", lambda _: done())
         self.wake()
 

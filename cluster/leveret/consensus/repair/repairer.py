@@ -165,6 +165,8 @@ class Repairer:
         if is_applied and not is_live:
             if index + 1 < group.snapshot_index <= group_log.last_index:
                 group_log.trim(index + 1)
+            elif group.applied_index < index + 2 and group.leader and not group.pending_bytes:
+                group.submit_nothing(self.wake)  # a log keeps the last two entries of a snapshot
             return
         have_all_answered = group.configuration.voters.keys() - {self._node} <= answers.keys()
         if key not in self._searched and await self._correct(group_log, index, have_all_answered):

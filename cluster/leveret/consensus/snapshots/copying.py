@@ -47,7 +47,7 @@ TRIES: Final = 100
 
 
 class NoCopy(Exception):
-    """A group had no leader for so long that its copy was given up; the text says which."""
+    """A group lent nothing for so long that its copy was given up; the text says which."""
 
 
 class GroupCopy:
@@ -137,4 +137,4 @@ class GroupCopy:
                 self._now_ms = lent.now_ms
                 return lent.part
             await trio.sleep(AGAIN_S)
-        raise NoCopy(f"Raft group {self.group} has no leader")
+        raise NoCopy(f"Raft group {self.group} has no leader, or has damaged data")

@@ -156,7 +156,8 @@ async def _back_up(node: Path, unfinished: Path, *, is_quiet: bool) -> BackedUp:
                 )
         except NoCopy as error:
             raise NotDone(
-                f"{error}; look at `leveret ctl cluster status`, then try again"
+                f"{error}; look at `leveret ctl cluster status` and `leveret ctl scrub --status`, "
+                "then try again"
             ) from None
         except (OSError, SyncFailed) as error:
             raise DataUnusable(f"the back-up could not be written: {error}") from None

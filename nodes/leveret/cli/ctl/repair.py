@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 from collections.abc import Callable
 from contextlib import closing
@@ -31,6 +33,8 @@ from leveret.storage import FolderInUse, RealDisk, StorageError
 POLL_INTERVAL_S: Final = 0.25
 REPAIRED_WITHIN_S: Final = 10.0
 """How long `scrub` waits for a repair that makes no progress."""
+SCRUB_WITHIN_S: Final = 15.0
+"""How long `repair` waits for its scrub: a queue may be standing still meanwhile."""
 PREVIEWS_SHOWN: Final = 5
 
 
@@ -53,7 +57,10 @@ def scrub(*, status: bool, data_dir: Path | None, node_name: str | None, as_json
         raise NotDone("some messages are damaged on all nodes; run `leveret ctl repair`")
 
 
-async def _follow(folder: Path, found: Scrubs, *, is_quiet: bool) -> Scrubs:
+async def _follow(
+    folder: Path, found: Scrubs, *, is_quiet: bool, within_s: float = math.inf
+) -> Scrubs:
+    end_s = trio.current_time() + within_s
     with Progress(console=new_console(), transient=True, disable=is_quiet) as progress:
         bars = {node.name: progress.add_task(node.name, total=None) for node in found.nodes}
         changed_s = trio.current_time()
@@ -61,6 +68,8 @@ async def _follow(folder: Path, found: Scrubs, *, is_quiet: bool) -> Scrubs:
             any(node.damaged > node.lost for node in found.nodes)
             and trio.current_time() < changed_s + REPAIRED_WITHIN_S
         ):
+            if trio.current_time() > end_s:
+                break
             await trio.sleep(POLL_INTERVAL_S)
             before, found = found, await ask_node(folder, "scrub", Scrubs, start=False)
             if found != before:
@@ -71,6 +80,13 @@ async def _follow(folder: Path, found: Scrubs, *, is_quiet: bool) -> Scrubs:
                         bars[node.name], total=node.total_bytes, completed=node.done_bytes
                     )
     return found
+
+
+def _find_damage(folder: Path, *, is_quiet: bool) -> bool:
+    """Scrub, so that all losses are shown at once; return whether that is finished."""
+    found = ask_once(folder, "scrub", Scrubs, start=True)
+    found = trio.run(partial(_follow, folder, found, is_quiet=is_quiet, within_s=SCRUB_WITHIN_S))
+    return not any(node.is_running or node.damaged > node.lost for node in found.nodes)
 
 
 def _summary(node: Scrub) -> str:
@@ -108,6 +124,12 @@ def repair(
 
     folder = _find(data_dir, node_name)
     if is_running(folder):
+        if not _find_damage(folder, is_quiet=as_json):
+            click.echo(
+                "The nodes are still checking or repairing their data, so more may be lost. "
+                "To follow them, run `leveret ctl scrub`.",
+                err=True,
+            )
         losses = ask_once(folder, "repair", Losses)
         if losses.messages and is_agreed(losses):
             ask_once(folder, "repair", Losses, agreed=losses.entries)
@@ -148,6 +170,7 @@ def _repair_stopped(folder: Path, is_agreed: Callable[[Losses], bool]) -> Losses
     if os.geteuid() == 0 and owner.st_uid:  # or the node couldn't read the new files
         os.setgid(owner.st_gid)
         os.setuid(owner.st_uid)
+    logging.getLogger("leveret").addHandler(logging.NullHandler())  # its lines are for a node's log
     try:
         with closing(RealDisk(folder)) as disk:
             return trio.run(partial(repair_folder, disk, is_agreed))

@@ -45,7 +45,7 @@ async def give_space_back(
     Raises:
         SyncFailed: the disk failed.
     """
-    next_snapshots_s, appended, idle_rounds = 0.0, -1, 0
+    next_snapshots_s, appended, idle_rounds, damaged_files = 0.0, -1, 0, 0
     while True:
         await trio.sleep(LOW_S if is_low() else RECLAIM_S)
         if is_low() and trio.current_time() >= next_snapshots_s:
@@ -53,6 +53,8 @@ async def give_space_back(
             await replicas.save_snapshots(for_room=True)
         idle_rounds = idle_rounds + 1 if journal.appended == appended and not is_low() else 0
         appended = journal.appended
+        if journal.damaged_files > damaged_files:
+            damaged_files, idle_rounds = journal.damaged_files, 0
         if journal.sealed and (idle_rounds < 3 or not idle_rounds % IDLE_ROUNDS):
             reclaimed = await reclaim(journal)
             if reclaimed.dropped:

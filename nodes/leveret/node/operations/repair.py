@@ -74,7 +74,7 @@ def scrub_status(parts: NodeParts) -> Scrub:
         scrubber.passes,
         parts.journal.damaged_files,
         repairer.damaged,
-        repairer.repaired,
+        repairer.repaired + scrubber.repaired,
         sum(len(group_log.lost) for group_log in parts.journal.logs),
     )
 
