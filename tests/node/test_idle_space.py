@@ -9,7 +9,7 @@ from leveret.storage.reclaim import Reclaimed
 
 
 async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatch, autojump_clock):
-    journal, looks = SimpleNamespace(appended=7, sealed={1: 100}), []
+    journal, looks = SimpleNamespace(damaged_files=0, appended=7, sealed={1: 100}), []
 
     async def reclaim(_):
         looks.append(round(trio.current_time()))
