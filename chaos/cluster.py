@@ -117,10 +117,14 @@ class Cluster(Members):
         """Give a node the file systems that it is to have, one over the other."""
         data = self._folder / f"node-{number}"
         data.mkdir()
+        bottom = self._folder / f"disk-{number}" if self._has_lossy_disks else data
+        bottom.mkdir(exist_ok=True)
         if self._has_small_disks:
-            run_command("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(data))
+            run_command("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(bottom))
+            self.small_disks[number] = bottom
         if self._has_lossy_disks:
-            below = self._folder / f"disk-{number}"
+            # One level down: the lossy disk links to deleted files from a folder next to this one.
+            below = bottom / "data"
             below.mkdir()
             self.disks[number] = LossyMount(below, data)
             self.disks[number].mount()
@@ -169,9 +173,8 @@ class Cluster(Members):
         super().close()
         for disk in self.disks.values():
             disk.unmount()
-        if self._has_small_disks:
-            for number in range(1, self._made + 1):
-                run_command("umount", str(self._folder / f"node-{number}"))
+        for mount_point in self.small_disks.values():
+            run_command("umount", str(mount_point))
 
     async def why_not_safe(self, nodes: Sequence[Node]) -> str | None:
         """Return which queues have not all their copies on these nodes; None if all have."""

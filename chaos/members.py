@@ -132,6 +132,8 @@ class Members:
         """What went wrong with the processes, in words."""
         self.disks: dict[int, LossyMount] = {}
         """Those that can forget, by the numbers of their nodes."""
+        self.small_disks: dict[int, Path] = {}
+        """The mount points of those that can be filled, by the numbers of their nodes."""
 
     @property
     def urls(self) -> list[str]:

@@ -31,7 +31,7 @@ JUMP_S: Final = 10 * 3600.0
 @asynccontextmanager
 async def fill_disk(target: Target) -> AsyncIterator[None]:
     """Another program takes all the room, or nearly all, on a node's disk."""
-    ballasts = [node.folder / BALLAST for node in target.nodes]
+    ballasts = [target.cluster.small_disks[node.number] / BALLAST for node in target.nodes]
     keep = target.rng.choice((0, NEARLY))
     for ballast in ballasts:
         await trio.to_thread.run_sync(_fill, ballast, keep)
