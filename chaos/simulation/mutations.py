@@ -84,7 +84,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "the journal promises without a sync",
         Edit(_STORAGE + "segments:Tail.sync", "await self._file.sync()", "pass"),
         kinds=("outage", "power", "kill"),
-        seeds=(0,),
+        seeds=(1,),
     ),
     "vote-forgotten": Mutation(
         "a vote is not written to disk, the term is",
@@ -131,7 +131,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         Edit(_GUARD + "_receive_pre_vote_request", "and theirs >= ours", ""),
         simulator="engines",
-        seeds=(2, 1),
+        seeds=(5,),
     ),
     "two-votes": Mutation(
         "a node votes again in a term",
@@ -146,7 +146,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "",
         ),
         simulator="engines",
-        seeds=(5, 2),
+        seeds=(4,),
     ),
     "appended-anywhere": Mutation(
         "a follower does not compare what comes before an append",
@@ -156,7 +156,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if prevEntries[0] is None:",
         ),
         simulator="engines",
-        seeds=(9,),
+        seeds=(0,),
     ),
     "torn-flush-accepted": Mutation(
         "recovery takes the whole part of a torn flush",
@@ -191,7 +191,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _REPAIR + "protocol:respond", "term_at(index), command)", "term_at(index), bytes([1]))"
         ),
         kinds=("garble",),
-        seeds=(0,),
+        seeds=(1,),
     ),
     "repair-not-stored": Mutation(
         "a repaired entry isn't written to the journal",
@@ -202,8 +202,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "lost-end-not-copied": Mutation(
         "a node whose journal has lost its end doesn't copy the most up-to-date log",
         Edit(_REPAIR + "recovery:GroupRecovery._catch_up", "and source != self._node", "and False"),
-        kinds=("ruin",),
-        seeds=(0,),
+        simulator="scene",
     ),
     "failed-sync-trusted": Mutation(
         "what a failed sync lost is taken for durable after a restart",
@@ -212,8 +211,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "file.write_again(reader.durable, bytes(reader.data[reader.durable : reader.end]))",
             "pass",
         ),
-        kinds=("disk-error", "outage", "power"),
-        seeds=(18, 1),
+        simulator="scene",
     ),
     "snapshot-forgets-sessions": Mutation(
         "a snapshot has no table of sessions",
@@ -241,8 +239,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "min(self.retention.index - 1, self.engine.safe_index)",
             "self.engine.applied_index - 1",
         ),
-        kinds=("kill", "outage", "stop"),
-        seeds=(19, 9),
+        simulator="scene",
     ),
     "repeats-admitted": Mutation(
         "a batch that was sent again is applied again",
@@ -331,8 +328,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self.dispatcher.lose_node(node)",
             "pass",
         ),
-        kinds=("kill", "isolate", "one-way", "reset"),
-        seeds=(12, 57, 44),
+        simulator="scene",
     ),
     "no-recovery": Mutation(
         "a new leader delivers before the nodes have reported what their consumers have",
@@ -395,7 +391,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self._suspect_below = 0",
         ),
         kinds=("kill-leader", "pause-leader", "stop"),
-        seeds=(0,),
+        seeds=(1,),
     ),
     "delivered-beyond-the-mark": Mutation(
         "messages are delivered before the mark covers them",
@@ -423,7 +419,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "leveret.broker.channels.settling:Settling.return_all", "held.get(consumer, ())", "()"
         ),
         kinds=("no-clients", "kill"),
-        seeds=(0,),
+        seeds=(1,),
     ),
     "reader-skips-one": Mutation(
         "a new leader has the readers of a stream go on one offset too late",
@@ -440,7 +436,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a stream's limit ends one message more than it must",
         Edit(_STREAM + "_behind_too_much", "behind = sequence", "behind = sequence + 1"),
         kinds=_LEADERS,
-        seeds=(45, 24),
+        seeds=(9,),
     ),
     "released-is-removed": Mutation(
         "a queue removes a message that a consumer of AMQP 1.0 has released",
@@ -497,7 +493,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if they is None:\n    continue\nif they is None:",
         ),
         kinds=("kill", "stop", "isolate"),
-        seeds=(39,),
+        seeds=(17,),
     ),
     "format-that-one-knows": Mutation(
         "a later format is agreed on as soon as one member knows it",

@@ -7,8 +7,10 @@ import random
 import pytest
 import trio
 
+from chaos.simulation.mutations import mutated
 from leveret.consensus import Formats, GroupConfig, MachineFailed, ReplicasConfig
 from leveret.consensus.entries import decode_entry
+from leveret.consensus.errors import BadSnapshot
 from leveret.storage import NewerFormat
 from leveret.transport import NodeId
 from tests.consensus.mail import Mail
@@ -248,9 +250,7 @@ async def test_a_node_that_is_preferred_leads(autojump_clock: trio.testing.MockC
         await until(lambda: it[TWO].replicas.groups[1].is_leader)
 
 
-async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def trim_and_cut_the_power() -> None:
     config = ReplicasConfig(
         group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, spread_s=1e6
     )
@@ -279,6 +279,16 @@ async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
         await until(lambda: all(len(it[node].book.lines) == 43 for node in ALL))
         for node in ALL:
             assert work.sent + more.sent == it[node].book.lines
+
+
+async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    await trim_and_cut_the_power()
+
+    with mutated("trimmed-too-early"), pytest.raises(ExceptionGroup) as raised:
+        await trim_and_cut_the_power()
+    assert raised.group_contains(BadSnapshot)
 
 
 async def test_a_copy_that_is_new_gives_no_warning(

@@ -209,8 +209,9 @@ async def after_a_truncated_and_a_lagging_node_met(world: World) -> list[int]:
 def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> None:
     assert [*range(COUNT + 5)] == run(1, after_a_truncated_and_a_lagging_node_met)[0]
 
-    with mutated("incomplete-journal-votes"):
-        assert ALL == run(1, after_a_truncated_and_a_lagging_node_met)[0]
+    for mistake in ("incomplete-journal-votes", "lost-end-not-copied"):
+        with mutated(mistake):
+            assert ALL == run(1, after_a_truncated_and_a_lagging_node_met)[0]
 
 
 async def after_the_only_whole_copy_was_away(world: World) -> list[int]:

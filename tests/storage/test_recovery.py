@@ -13,6 +13,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from chaos.simulation.disk import SimulatedDisk
+from chaos.simulation.mutations import mutated
 from leveret.consensus.repair.repairer import correct
 from leveret.storage import (
     DamagedEntry,
@@ -318,9 +319,8 @@ async def test_a_block_that_the_disk_cannot_read_is_damage(
         assert b"x" * 96 + bytes(4096) + b"x" * 1808 == file.read(4000, 1 << 20)
 
 
-async def test_what_a_failed_sync_lost_is_written_again_before_it_counts(
-    autojump_clock: MockClock,
-) -> None:
+async def survives_a_failed_sync() -> bool:
+    """Whether an entry that a restart finds after its sync has failed survives a power loss."""
     disk = new_disk()
     async with running(disk) as journal:
         journal.log(1).append(command(1), 1, 1)
@@ -337,6 +337,14 @@ async def test_what_a_failed_sync_lost_is_written_again_before_it_counts(
     disk = disk.crash()
     (await Journal.open(disk, SMALL)).close()
 
-    recovered = await Journal.open(disk.power_loss(), SMALL)
-    assert 2 == recovered.log(1).last_index
-    assert command(2) == recovered.log(1).command_at(2)
+    log = (await Journal.open(disk.power_loss(), SMALL)).log(1)
+    return log.last_index == 2 and command(2) == log.command_at(2)
+
+
+async def test_what_a_failed_sync_lost_is_written_again_before_it_counts(
+    autojump_clock: MockClock,
+) -> None:
+    assert await survives_a_failed_sync()
+
+    with mutated("failed-sync-trusted"):
+        assert not await survives_a_failed_sync()

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from chaos.simulation.mutations import mutated
 from leveret.broker.queues.leader import read_ahead
 from leveret.broker.queues.leader.lead import Lead
 from leveret.broker.queues.leader.read_ahead import ReadAhead
@@ -312,6 +313,34 @@ def test_a_leader_that_lives_on_tells_the_next_one_what_nobody_has_seen() -> Non
     assert 5 == len(client.held)
     # `seen_fresh`: what came without the mark. All of it did, once.
     assert len(cluster.seen_fresh) == len(cluster.seen) == 4 * 3 + 5 + 5
+
+
+def redelivered_after_acks_were_lost_with_their_node() -> int:
+    """Node 3 tells the leader of its acks, and is lost before they are in the log."""
+    cluster = Cluster(0, is_calm=True)
+    cluster.limit_hits = 0
+    cluster.elect(1)
+    cluster.heal()
+    cluster.publish(1, 5)
+    lost = cluster.new_client(3, prefetch=5)
+    cluster.settle_down()
+
+    cluster.settle(lost, list(lost.held))
+    cluster.nodes[3].step(256)
+    cluster.carry(3, 1, 100)
+    cluster.nodes[3].outbox.clear()
+    cluster.break_link(1, 3)
+    cluster.notice(1, 3)
+    survivor = cluster.new_client(2, prefetch=5)
+    cluster.settle_down()
+    return len(survivor.held)
+
+
+def test_messages_come_again_if_their_acks_are_lost_with_a_node() -> None:
+    assert 5 == redelivered_after_acks_were_lost_with_their_node()
+
+    with mutated("settled-with-a-lost-node"):
+        assert 0 == redelivered_after_acks_were_lost_with_their_node()
 
 
 @pytest.mark.parametrize("seed", range(60))
