@@ -488,17 +488,27 @@ def test_a_confirm_that_nobody_waits_for_any_more_harms_nothing(
     assert connection.statistics().recoveries == 0
 
 
-def test_a_callback_that_raises_closes_the_connection(target: Target, until: Wait) -> None:
+async def unawaited() -> None:
+    pass
+
+
+@pytest.mark.parametrize(
+    ("take", "reason"),
+    [(lambda _: 1 / 0, "ZeroDivisionError"), (lambda _: unawaited(), "returned a coroutine")],
+)
+def test_a_callback_that_fails_closes_the_connection(
+    target: Target, until: Wait, take: Callable[[object], object], reason: str
+) -> None:
     with connect(target.url) as connection:
         channel = connection.channel()
         queue = channel.declare_queue(exclusive=True)
         ended: list[bool] = []
         deliveries = channel.consume(queue, no_ack=True)
-        deliveries.hand_to(lambda _: 1 / 0, lambda: ended.append(True))
+        deliveries.hand_to(take, lambda: ended.append(True))
         channel.publish_soon(b"one", queue.name)
         until(lambda: not connection.is_connected)
 
-        with pytest.raises(ConnectionLost, match="ZeroDivisionError"):
+        with pytest.raises(ConnectionLost, match=reason):
             channel.publish(b"two", queue.name)
         assert ended
 

@@ -100,6 +100,25 @@ async def test_callbacks_on_trio_must_not_be_async(cluster):
             channel.publisher("orders", on_settled=coroutine)
 
 
+async def test_a_callback_on_trio_that_returns_a_coroutine_gets_one_message_only(cluster):
+    taken = []
+
+    def take(message):
+        taken.append(message)
+        return coroutine()
+
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        await channel.declare_queue("orders")
+        for _ in range(5):
+            await channel.publish(b"order", "orders")
+
+        async with channel.consume("orders") as deliveries:
+            with pytest.raises(Misuse, match="returned a coroutine"):
+                await deliveries.hand_to(take)
+
+    assert 1 == len(taken)
+
+
 def test_a_blocking_callback_must_not_be_async(channel):
     with pytest.raises(Misuse, match="take is async"):
         channel.consume("orders").hand_to(coroutine, print)

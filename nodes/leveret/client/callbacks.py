@@ -34,11 +34,17 @@ def check_sync(function: object, name: str, advice: str = USE_DEF) -> None:
         raise Misuse(f"{name} is async, but nothing here can await it. {advice}")
 
 
-def check_finished(result: object, advice: str) -> None:
-    """Raise Misuse if a handler has returned work that has yet to run."""
-    is_lazy = inspect.isgenerator(result) or inspect.isasyncgen(result)
+def is_unfinished(result: object) -> bool:
+    """Say whether a handler has returned work that has yet to run."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        return True
     # The result of `task.delay()` can be awaited, but the task is sent whether or not it is.
-    if is_lazy or (inspect.isawaitable(result) and not hasattr(type(result), "_await_is_optional")):
+    return inspect.isawaitable(result) and not hasattr(type(result), "_await_is_optional")
+
+
+def check_finished(result: object, advice: str) -> None:
+    """Raise Misuse if `result` is unfinished."""
+    if is_unfinished(result):
         if inspect.iscoroutine(result):
             result.close()  # prevents the warning that it was never awaited
         raise Misuse(

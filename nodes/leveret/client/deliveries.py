@@ -10,7 +10,7 @@ import trio
 
 from leveret.amqp.fields import Table
 
-from .callbacks import check_sync
+from .callbacks import USE_DEF, check_finished, check_sync, is_unfinished
 from .core.consumer import UNACKED_AHEAD_MAX, ConsumerCore
 from .declarations import Asking
 from .errors import ClientError, Misuse, again
@@ -164,6 +164,7 @@ class Deliveries:
 
         Raises:
             ClientError: for the same reasons as a loop.
+            Misuse: `take` is async, or has returned something that needs to be awaited.
 
         Examples:
             >>> async def main() -> None:
@@ -179,10 +180,15 @@ class Deliveries:
         check_sync(take, "take")
         consumer = self._consumer or await self._start()
 
+        returned: list[object] = []
+
         def look() -> None:
             while consumer.ready:
-                take(consumer.ready.popleft())  # type: ignore[arg-type]  # the core makes this kind
-            if consumer.is_over:
+                result = take(consumer.ready.popleft())  # type: ignore[arg-type]  # it's this kind
+                if result is not None and is_unfinished(result):
+                    returned.append(result)  # raising here would end the connection's reader
+                    break
+            if consumer.is_over or returned:
                 self._parking.wake()
             else:
                 consumer.notify = look
@@ -190,10 +196,12 @@ class Deliveries:
         look()
         self._channel._connection._resume_reading()
         try:
-            while not consumer.is_over:
+            while not consumer.is_over and not returned:
                 await self._parking.wait()
         finally:
             consumer.notify = None
+        if returned:
+            check_finished(returned[0], USE_DEF)
         if consumer.error is not None:
             raise again(consumer.error) from None
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Self
 
-from leveret.client.callbacks import check_sync
+from leveret.client.callbacks import USE_DEF, check_finished, check_sync
 from leveret.client.core.consumer import ConsumerCore
 from leveret.client.errors import ClientError, again
 from leveret.client.face import CLOSE_WITHIN_S
@@ -153,7 +153,7 @@ class Deliveries:
                     self._core.notify = None  # it refers to this object
                 raise StopIteration
 
-    def hand_to(self, take: Callable[[Message], None], ended: Callable[[], None]) -> None:
+    def hand_to(self, take: Callable[[Message], object], ended: Callable[[], None]) -> None:
         """Call `take` with each message as it arrives, instead of using a loop.
 
         `take` runs in the connection's thread, which saves a thread switch, so it must not block.
@@ -176,7 +176,9 @@ class Deliveries:
         def look() -> None:
             try:
                 while core.ready:
-                    take(core.ready.popleft())  # type: ignore[arg-type]  # the core makes this kind
+                    result = take(core.ready.popleft())  # type: ignore[arg-type]  # it's this kind
+                    if result is not None:
+                        check_finished(result, USE_DEF)
             finally:
                 if core.is_over:
                     ended()
