@@ -397,11 +397,21 @@ async def test_an_acknowledgement_behind_an_operation_makes_no_publisher_of_a_co
         assert 0 == client.flow.in_flight_bytes
 
 
-async def test_a_message_with_very_many_further_routing_keys_is_refused() -> None:
+@pytest.mark.parametrize(
+    ("key", "count_max", "text"),
+    [
+        ("q", 256, "CC and BCC may have 256 routing keys, not 257"),
+        ("." * 127, 32, "the routing keys in CC and BCC may have 4096 words in all, not 4224"),
+    ],
+    ids=["keys", "words"],
+)
+async def test_a_message_with_very_many_further_routing_keys_is_refused(
+    key: str, count_max: int, text: str
+) -> None:
     async with lab() as node:
         client = await consuming(node)
-        for count in (256, 257):
-            header = Properties(headers={"CC": ["q"] * count}).encode(1)
+        for count in (count_max, count_max + 1):
+            header = Properties(headers={"CC": [key] * count}).encode(1)
             client.send(
                 client.own.send_content(1, spec.BasicPublish(routing_key="q"), header, b"x")
             )
@@ -411,9 +421,7 @@ async def test_a_message_with_very_many_further_routing_keys_is_refused() -> Non
             if isinstance(method, spec.ChannelClose)
         )
 
-        assert "PRECONDITION_FAILED - CC and BCC may have 256 routing keys, not 257" == (
-            close.reply_text
-        )
+        assert f"PRECONDITION_FAILED - {text}" == close.reply_text
 
 
 async def test_a_full_queue_takes_one_message_for_each_that_a_consumer_gets() -> None:

@@ -43,6 +43,8 @@ and the others are not to wait for one that has none."""
 
 COPIES_MAX: Final = 256
 """Routing keys in CC and BCC: each may mean a copy of the message."""
+COPY_WORDS_MAX: Final = 4096
+"""Words in all of these keys: each topic exchange on the way reads every word in one step."""
 
 _header_of, _body_of = attrgetter("header"), attrgetter("body")
 
@@ -133,10 +135,7 @@ class Publishing:
                 replies=self._consuming.replies,
             )
             if copies:
-                if len(copies) > COPIES_MAX:
-                    raise errors.precondition_failed(
-                        f"CC and BCC may have {COPIES_MAX} routing keys, not {len(copies)}"
-                    )
+                _check_copies(copies)
                 self.send_run()
                 for key in copies:
                     # Refused by RabbitMQ from 4.0 on: a copy is a publish with another key.
@@ -371,3 +370,16 @@ class Publishing:
 def no_exchange(vhost: str, name: str) -> errors.AmqpError:
     """Return what a client hears that names an exchange which is not there."""
     return errors.not_found(f"no exchange '{name}' in vhost '{vhost}'")
+
+
+def _check_copies(keys: tuple[str, ...]) -> None:
+    """Refuse the routing keys of CC and BCC if routing them would hold up the node."""
+    if len(keys) > COPIES_MAX:
+        raise errors.precondition_failed(
+            f"CC and BCC may have {COPIES_MAX} routing keys, not {len(keys)}"
+        )
+    words = sum(key.count(".") + 1 for key in keys)
+    if words > COPY_WORDS_MAX:
+        raise errors.precondition_failed(
+            f"the routing keys in CC and BCC may have {COPY_WORDS_MAX} words in all, not {words}"
+        )
