@@ -434,7 +434,7 @@ async def test_messages_for_nobody_are_dropped_and_said_once(
     assert [
         (
             "ignoring messages of an unknown type from another node, which probably runs a "
-            "newer version"
+            "different version"
         )
     ] == [r.message for r in caplog.records]
 

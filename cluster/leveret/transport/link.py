@@ -406,10 +406,10 @@ class Link:
             self._receive_ack(payload)
         elif channel == REFUSED:
             self.fail(f"the other node refused this node: {refusal(payload)}")
-        elif not self._has_warned:  # a newer node may have channels that this one lacks
+        elif not self._has_warned:  # another version may have channels that this one lacks
             self._has_warned = True
             log.warning(
                 "ignoring messages of an unknown type from another node, which probably runs a "
-                "newer version",
+                "different version",
                 extra={"peer": self.node, "channel": channel[:64]},
             )
