@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from chaos.checkers.silence import COPIES
 from chaos.cluster import Cluster
 from chaos.members import Node
 from chaos.nemesis.fault import NotNow, Target
@@ -66,13 +67,10 @@ async def lose_host(target: Target) -> AsyncIterator[None]:
         node.empty()
     if is_removed_at_once:
         await _remove_all(cluster, lost, by=left[0])
-    with trio.move_on_after(MEMBER_S) as scope:
-        while (amiss := await cluster.why_not_safe(left)) is not None:  # noqa: ASYNC110 - processes
-            await trio.sleep(LOOK_S)
-    if scope.cancelled_caught:
+    # Without a node that can take its place, a lost member stays in its groups.
+    if is_removed_at_once or len(left) >= COPIES:
         how = "removed" if is_removed_at_once else "lost"
-        names = " and ".join(map(str, lost))
-        cluster.failures.append(f"not all copies are elsewhere after {names} was {how}: {amiss}")
+        await _expect_copies_on(cluster, left, after=f"{' and '.join(map(str, lost))} was {how}")
     yield
     host_number = None
     newcomers = []
@@ -88,6 +86,17 @@ async def lose_host(target: Target) -> AsyncIterator[None]:
         await _remove_all(cluster, lost, by=left[0])
     for node, newcomer in zip(lost, newcomers, strict=True):
         cluster.nodes[cluster.nodes.index(node)] = newcomer
+    if len(left) < COPIES:
+        await _expect_copies_on(cluster, cluster.nodes, after="new nodes had joined")
+
+
+async def _expect_copies_on(cluster: Cluster, nodes: Sequence[Node], *, after: str) -> None:
+    """Wait until every queue has all its copies on these nodes; note it if that takes too long."""
+    with trio.move_on_after(MEMBER_S) as scope:
+        while (amiss := await cluster.why_not_safe(nodes)) is not None:  # noqa: ASYNC110 - processes
+            await trio.sleep(LOOK_S)
+    if scope.cancelled_caught:
+        cluster.failures.append(f"not all copies are elsewhere after {after}: {amiss}")
 
 
 async def _remove_all(cluster: Cluster, nodes: Sequence[Node], *, by: Node) -> None:
