@@ -94,6 +94,8 @@ class Nemesis:
         members = self._world.nodes
         node = NodeId(fault.node)
         if node not in members:
+            if fault.kind in DISK_LOSSES:
+                return  # its disk is gone already, and the plan allows for no other
             node = members[fault.node % len(members)]
         nodes = await _FAULTS[fault.kind](self, node, fault.long_s)
         self._world.trace(f"fault {fault.kind} is over")
