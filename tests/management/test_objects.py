@@ -251,6 +251,7 @@ STATUSES = dict(
         ("/api/health/checks/certificate-expiration/1/moons", 400),
         ("/api/health/checks/port-listener/5672", 200),
         ("/api/health/checks/port-listener/1", 503),
+        ("/api/health/checks/port-listener/" + "9" * 5000, 400),
         ("/api/health/checks/protocol-listener/amqp", 200),
         ("/api/health/checks/protocol-listener/mqtt", 503),
         ("/api/aliveness-test/%2F", 200),

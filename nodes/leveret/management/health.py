@@ -142,8 +142,8 @@ async def check_quorum(call: Call) -> object:
 @route(f"{CHECKS}/port-listener/{{port}}")
 async def check_port(call: Call, port: str) -> object:
     """Check that the node listens on a port."""
-    if not port.isdecimal():
-        raise bad_request(f"{port!r} is not a port number")
+    if not port.isdecimal() or len(port) > 20:  # int() refuses thousands of digits
+        raise bad_request(f"{port[:40]!r} is not a port number")
     addresses = addresses_of(await call.ask(health))
     ports = [int(address.rpartition(":")[2]) for _, address in addresses]
     if int(port) in ports:
