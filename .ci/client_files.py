@@ -10,7 +10,7 @@ from pathlib import Path
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PACKAGES = ("amqp", "cli/tasks", "client", "histories", "tasks")
-# What the commands for tasks need of the other packages.
+# The parts of other packages that the task commands need.
 MODULES = (
     *(f"cli/{name}.py" for name in ("__init__", "exits", "figures", "main", "reloading", "say")),
     *(f"cli/local/{name}.py" for name in ("__init__", "terminal")),

@@ -28,7 +28,7 @@ CHEAP_S: Final = 0.001
 PASSES: Final = 12
 """Passes of the loop between two slices: enough to read, store and confirm a message."""
 UNKNOWN_S_PER_BYTE: Final = 1e-6
-"""What a client's work is expected to cost before it has been timed."""
+"""The expected cost of a client's work before it has been timed."""
 S_PER_BYTE_MIN: Final = 1e-10
 PENALTY: Final = 200
 """Cheaper work overtakes waiting work for so many times the cost of the latter."""

@@ -9,7 +9,7 @@ TOLD_MAX = 256
 
 
 class Notices:
-    """What was told about each subject since it was last well."""
+    """The texts reported for each subject since it last recovered."""
 
     def __init__(self) -> None:
         self._told: dict[tuple[str, str], None] = {}  # oldest first

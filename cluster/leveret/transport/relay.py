@@ -50,7 +50,7 @@ class Tunnel:
         self._received = bytearray()
         self._credit_bytes = WINDOW_BYTES
         self._read_bytes = 0
-        """What was read here and isn't credited to the other end yet."""
+        """The amount read here and not yet credited to the other end."""
         self._is_at_end = False
         self._failure: str | None = None
         self._changed = trio.lowlevel.ParkingLot()

@@ -42,7 +42,7 @@ KEPT: Final = 2
 """Value of `RETAIN` in a message that is kept for later subscribers."""
 
 REMEMBERED_BYTES_MAX: Final = 512
-"""Headers that are larger are read anew each time."""
+"""Larger headers are parsed each time."""
 USERS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
 """Of the user properties of a delivery. Each value in a header's list repeats the header's name."""
 

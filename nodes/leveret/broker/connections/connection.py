@@ -83,7 +83,7 @@ ALIKE_MIN: Final = 4
 _destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
 
 EVENT_BYTES: Final = 64
-"""What an event counts for a `Pacer`."""
+"""The cost of one event for a `Pacer`."""
 
 MANY: Final = 256
 """Messages delivered at once that leave before others are looked at."""

@@ -35,7 +35,7 @@ class Dialect(NamedTuple):
     read_bytes_max: int = 0
     """If a client sends much, the reader takes up to so many bytes at once; 0: the usual size."""
     login_bytes_max: int = LOGIN_BYTES_MAX
-    """What a client may send until it has logged in."""
+    """The limit on a client's input before its login."""
 
     async def of(self, stream: ClientStream) -> tuple[Dialect, bytes]:
         """Return what a client speaks, and what it has said by then."""

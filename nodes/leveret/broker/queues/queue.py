@@ -141,7 +141,7 @@ class QueueActor(Actor[QueueMessage]):
         """What was asked of this leader before it was ready."""
         self._recovery: Recovery | None = None
         self._actions: list[LeadAction[Any]] = []
-        """What operators asked for during the recovery."""
+        """Operators' requests that arrived during the recovery."""
         self._has_announced = False
         """The linked nodes know that this auto-delete queue has had a consumer."""
         self._is_replacing = False

@@ -22,7 +22,7 @@ _OCTETS: Final = VALUE_HEADER.encode()
 KEPT_MAX: Final = 4_096
 """Messages whose values are remembered: consumers that are up to date ask for the same ones."""
 KEPT_CHARACTERS_MAX: Final = 256
-"""Of the values of one message; longer ones are read anew each time."""
+"""Of the values of one message; longer ones are parsed each time."""
 
 
 class FilterValues:

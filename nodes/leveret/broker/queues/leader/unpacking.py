@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 UNCOMPRESSED_BYTES_MAX: Final = 64 << 20
 """Of one batch."""
 STEP_BYTES: Final = 64 << 10
-"""What one step unpacks."""
+"""The amount to unpack in one step."""
 _PLAIN: Final = IS_BATCH
 _GZIP: Final = IS_BATCH + 16
 
