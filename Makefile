@@ -142,7 +142,7 @@ $(VENV)/.proton: | $(VENV)/.installed
 		|| echo "Qpid Proton can't be built here, so its tests are skipped"
 
 $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.py \
-		$(wildcard nodes/leveret/*/*.c)
+		$(shell find nodes/leveret -name '*.c')
 	@.ci/prepare $(VENV)
 
 # In an environment of its own, which needs neither Leveret nor the packages of the tests.

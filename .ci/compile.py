@@ -20,7 +20,7 @@ from packaging.tags import sys_tags
 MODULES = {
     "nodes/leveret/amqp/fields.c": "leveret/amqp/_fields.abi3.so",
     "nodes/leveret/amqp/messages.c": "leveret/amqp/_messages.abi3.so",
-    "nodes/leveret/stream/entries.c": "leveret/stream/_entries.abi3.so",
+    "nodes/leveret/protocols/stream/entries.c": "leveret/protocols/stream/_entries.abi3.so",
 }
 
 

@@ -17,7 +17,7 @@ from chaos.machine.hosts import Host, Loopback, Namespaces, run_command
 from chaos.machine.lossy_mount import LossyMount
 from chaos.members import USER, Members, Node
 from leveret.catalog.copies import wanted_copies
-from leveret.node.operations.replies import GroupHere
+from leveret.management.operations.replies import GroupHere
 from leveret.transport import CertificateAuthority, NodeId
 from leveret.transport.security import new_token, write_private
 

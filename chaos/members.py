@@ -14,7 +14,7 @@ from chaos.machine.hosts import Host
 from chaos.machine.lossy_mount import LossyMount
 from leveret.cli.ask import ask_node
 from leveret.cli.exits import Failure
-from leveret.node.operations.replies import NodeStatus
+from leveret.management.operations.replies import NodeStatus
 from tests.support.nodes import LeveretProcess, NodeFailed
 
 ROOT: Final = Path(__file__).parents[1]

@@ -14,7 +14,7 @@ import trio
 from chaos.nemesis.fault import NotNow, Target
 from leveret.cli.ask import ask_node
 from leveret.cli.exits import Failure
-from leveret.node.operations.repair import Scrubs
+from leveret.management.operations.repair import Scrubs
 
 SCRUBBED_WITHIN_S: Final = 60.0
 

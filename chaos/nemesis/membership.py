@@ -13,7 +13,7 @@ from chaos.members import Node
 from chaos.nemesis.fault import NotNow, Target
 from leveret.cli.ask import ask_node
 from leveret.cli.exits import Failure, NotDone
-from leveret.node.operations.replies import Removed
+from leveret.management.operations.replies import Removed
 
 MEMBER_S = 90.0
 """How long a newcomer may take until it votes in all groups, with all data of the run."""

@@ -13,7 +13,7 @@ from chaos.members import Node
 from chaos.nemesis.fault import NotNow, Target
 from leveret.cli.ask import ask_node
 from leveret.cli.exits import Failure
-from leveret.node.operations.replies import Rebalanced, Transferred
+from leveret.management.operations.replies import Rebalanced, Transferred
 
 STOPPED_S: Final = (0.05, 0.4)
 RUNS_S: Final = (0.01, 0.08)

@@ -19,12 +19,12 @@ from chaos.history import Deliver, MessageId, Operation, Outcome, Publish, body_
 from chaos.simulation.client import Gone
 from chaos.simulation.workload import CONFIRM_S, ONE_CONSUMER, ROUTES, SIZES, Clients, Route
 from chaos.simulation.world import AMQP_PORT
-from leveret.amqp10 import performatives as p
-from leveret.amqp10.codec import EMPTY_FRAME, FRAME_MIN, frame_of
-from leveret.amqp10.management import ADDRESS
-from leveret.amqp10.messages import PROPERTIES, VALUE, section, sections
-from leveret.amqp10.states import Heading
-from leveret.amqp10.values import Described, Symbol, decode
+from leveret.protocols.amqp10 import performatives as p
+from leveret.protocols.amqp10.codec import EMPTY_FRAME, FRAME_MIN, frame_of
+from leveret.protocols.amqp10.management import ADDRESS
+from leveret.protocols.amqp10.messages import PROPERTIES, VALUE, section, sections
+from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.values import Described, Symbol, decode
 
 C = TypeVar("C", bound=p.Composite)
 

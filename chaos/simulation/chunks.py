@@ -19,8 +19,8 @@ import trio
 
 from chaos.simulation.workload import Clients
 from chaos.simulation.world import STREAM_PORT, until
-from leveret.stream import frames
-from leveret.stream.frames import Code, OffsetSpec, Start
+from leveret.protocols.stream import frames
+from leveret.protocols.stream.frames import Code, OffsetSpec, Start
 from tests.support.stream_client import (
     Delivered,
     Gone,

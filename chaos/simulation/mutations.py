@@ -440,13 +440,19 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "released-is-removed": Mutation(
         "a queue removes a message that a consumer of AMQP 1.0 has released",
-        Edit("leveret.amqp10.outcomes:outcome_of", "return RELEASED", 'return Outcome("ack")'),
+        Edit(
+            "leveret.protocols.amqp10.outcomes:outcome_of",
+            "return RELEASED",
+            'return Outcome("ack")',
+        ),
         simulator="amqp10",
         seeds=(4, 6),
     ),
     "always-first-acquirer": Mutation(
         "a redelivery in AMQP 1.0 says that nobody has acquired the message before",
-        Edit("leveret.amqp10.messages:octets_of", "is_known = redelivered or", "is_known ="),
+        Edit(
+            "leveret.protocols.amqp10.messages:octets_of", "is_known = redelivered or", "is_known ="
+        ),
         simulator="amqp10",
         seeds=(4, 6),
     ),
@@ -462,7 +468,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "dead-consumer-stays-active": Mutation(
         "the single active consumer of a failed node stays in its group",
-        Edit("leveret.stream.hub:Hub._evict", "if one in before:", "if one is before:"),
+        Edit("leveret.protocols.stream.hub:Hub._evict", "if one in before:", "if one is before:"),
         seeds=(1, 18),
     ),
     "numbers-forgotten": Mutation(
@@ -478,7 +484,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "removed-too-early": Mutation(
         "a node is removed, and so stops, while groups still count on it",
         Edit(
-            "leveret.node.operations.cluster.membership:_still_needed",
+            "leveret.management.operations.cluster.membership:_still_needed",
             "if votes.is_led and votes.is_settled and node.id not in votes.voters:",
             "if votes:",
         ),

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from chaos.simulation.process import HERE
-from leveret.node.operations.cluster.membership import cluster_remove
-from leveret.node.operations.controls import ControlError
+from leveret.management.operations.cluster.membership import cluster_remove
+from leveret.management.operations.controls import ControlError
 from leveret.transport import NodeId
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ import trio
 from chaos.simulation.process import HERE, Process
 from leveret.consensus import Machine, Replicas
 from leveret.consensus.membership import Members
-from leveret.node import boot, ground
-from leveret.node.operations.admin import Admin
-from leveret.node.operations.controls import Controls
+from leveret.management.operations.admin import Admin
+from leveret.management.operations.controls import Controls
+from leveret.server import boot, consensus_stack
 from leveret.storage import Journal
 from leveret.transport import NodeId, Peers
 
@@ -136,7 +136,10 @@ def _count_installs(machine: Machine, ledger: Ledger) -> None:
 @contextmanager
 def watched() -> Iterator[None]:
     """Let the composition root make what is watched."""
-    places = (vars(ground), "Replicas", WatchedReplicas), (vars(boot), "Admin", WatchedAdmin)
+    places = (
+        (vars(consensus_stack), "Replicas", WatchedReplicas),
+        (vars(boot), "Admin", WatchedAdmin),
+    )
     real = [names[name] for names, name, _ in places]
     for names, name, watching in places:
         names[name] = watching

@@ -33,7 +33,6 @@ from chaos.simulation.replicas import Ledger, NodeProcess, WatchedReplicas, watc
 from leveret.broker import passwords
 from leveret.broker.queues.leader import dispatch, stream_lead
 from leveret.consensus import NEWEST_FORMAT
-from leveret.node import boot
 from leveret.node.configuration.protocols import AmqpSection, StreamSection
 from leveret.node.configuration.sections import (
     ConsensusSection,
@@ -45,8 +44,9 @@ from leveret.node.configuration.sections import (
 from leveret.node.configuration.units import Member
 from leveret.node.endpoints import Endpoints
 from leveret.node.members.membership import MEMBER_FILE
-from leveret.node.outside import Outside
 from leveret.node.repair.folder import DataLost
+from leveret.server import boot
+from leveret.server.environment import Outside
 from leveret.storage import CorruptJournal, CorruptSnapshot, SyncFailed
 from leveret.transport import Address, NodeId, TransportConfig
 

@@ -15,7 +15,7 @@ from leveret.amqp.fields import Value
 from leveret.cli.ask import ask_node
 from leveret.cli.exits import Failure
 from leveret.client import ClientError, PublishRefused, Unroutable, connect
-from leveret.node.operations.replies import Digests
+from leveret.management.operations.replies import Digests
 
 ARGUMENTS: Final[dict[str, dict[str, Value]]] = {SINGLE: {"x-single-active-consumer": True}}
 ONCE_S: Final = 5.0

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import trio
 
-from leveret.amqp10.performatives import Attach, Source
-from leveret.amqp10.values import Described, Symbol
 from leveret.client import Properties, connect
 from leveret.client.blocking import connect as connect_blocking
-from tests.amqp10 import talk
-from tests.amqp10.crossing import amqp10_client
+from leveret.protocols.amqp10.performatives import Attach, Source
+from leveret.protocols.amqp10.values import Described, Symbol
+from tests.protocols.amqp10 import talk
+from tests.protocols.amqp10.crossing import amqp10_client
 from tests.support import nodes
 
 MESSAGES = 200_000

@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from leveret.cli.ask import ask_node
 from leveret.client import connect
-from leveret.node.operations.replies import CopiesMove, NodeStatus
+from leveret.management.operations.replies import CopiesMove, NodeStatus
 from tests.benchmarks.bench_mqtt import cpu_s
 from tests.support.nodes import LeveretProcess, free_port, members
 

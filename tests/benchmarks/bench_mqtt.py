@@ -24,9 +24,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from leveret.mqtt.packets import Connect, Publish, Subscribe, Wish
+from leveret.protocols.mqtt.packets import Connect, Publish, Subscribe, Wish
 from tests.client.brokers import RabbitMq, is_rabbitmq_installed
-from tests.mqtt.talk import encode
+from tests.protocols.mqtt.talk import encode
 from tests.support import nodes
 
 TICKS = os.sysconf("SC_CLK_TCK")

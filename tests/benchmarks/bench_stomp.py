@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from tests.benchmarks.bench_mqtt import cpu_s
 from tests.client.brokers import RabbitMq, is_rabbitmq_installed
-from tests.stomp.talk import frame
+from tests.protocols.stomp.talk import frame
 from tests.support import nodes
 
 BODY, WINDOW, TOGETHER = b"x" * 200, 1000, 50

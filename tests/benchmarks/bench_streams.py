@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from chaos.members import USER
 from chaos.rabbitmq import RabbitCluster
-from leveret.stream import codec, frames
+from leveret.protocols.stream import codec, frames
 from tests.support import nodes
 from tests.support.stream_client import FIRST, Fields, batch, encode, entry, publish_frame
 from tests.support.waiting import wait_until

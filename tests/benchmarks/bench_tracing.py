@@ -23,8 +23,8 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from leveret.cli.ask import ask_node
 from leveret.client import Channel, Properties, connect
-from leveret.node.operations.tracing.search import Found
-from leveret.node.operations.tracing.timeline import Timeline
+from leveret.management.operations.tracing.search import Found
+from leveret.management.operations.tracing.timeline import Timeline
 from tests.benchmarks.bench_mqtt import cpu_s
 from tests.support.nodes import LeveretProcess, members
 

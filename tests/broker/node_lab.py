@@ -17,7 +17,6 @@ from leveret.actors import Actor, Ref, Supervisor, Timers, supervise
 from leveret.amqp import ClientConnection, ServerConnection, spec
 from leveret.amqp.events import Event, MethodReceived
 from leveret.amqp.method import Method
-from leveret.amqp10.filters import compile_selector
 from leveret.broker.access import Access
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
@@ -37,8 +36,9 @@ from leveret.broker.routing.router import Routers
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import AnyCommand, Bootstrap, RegisterNode
 from leveret.catalog.model import PasswordHash, Queue
-from leveret.node.outside import REAL
-from leveret.stream.messages import record_of
+from leveret.protocols.amqp10.filters import compile_selector
+from leveret.protocols.stream.messages import record_of
+from leveret.server.environment import REAL
 from leveret.transport import NodeId
 from tests.support.links import carried
 

@@ -30,7 +30,7 @@ from leveret.broker.passwords import (
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import PasswordHash
-from leveret.node.outside import REAL
+from leveret.server.environment import REAL
 
 GUEST = hash_password(b"guest", b"0123456789abcdef")
 

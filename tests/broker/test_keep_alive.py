@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from leveret.broker.connections.sockets import TcpStream, TlsStream
-from leveret.management.ports import _listen
+from leveret.management.http.ports import _listen
 
 
 @pytest.mark.parametrize("is_tls", [False, True])

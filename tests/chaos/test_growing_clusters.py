@@ -9,9 +9,9 @@ from chaos.simulation.removals import remove_node
 from chaos.simulation.workload import Clients
 from chaos.simulation.world import World, run, until
 from leveret.amqp import spec
-from leveret.node.operations.cluster.leadership import cluster_copies
-from leveret.node.operations.cluster.membership import cluster_let_go
-from leveret.node.operations.cluster.survival import cluster_survive
+from leveret.management.operations.cluster.leadership import cluster_copies
+from leveret.management.operations.cluster.membership import cluster_let_go
+from leveret.management.operations.cluster.survival import cluster_survive
 from leveret.transport import NodeId
 
 

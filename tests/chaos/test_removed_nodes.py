@@ -9,9 +9,9 @@ from chaos.history import History
 from chaos.simulation.removals import remove_node
 from chaos.simulation.workload import Clients
 from chaos.simulation.world import World, run, until
-from leveret.node.operations.cluster.membership import cluster_remove
-from leveret.node.operations.cluster.survival import cluster_survive
-from leveret.node.operations.controls import ControlError
+from leveret.management.operations.cluster.membership import cluster_remove
+from leveret.management.operations.cluster.survival import cluster_survive
+from leveret.management.operations.controls import ControlError
 from leveret.transport import NodeId
 
 

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 import trio
 
-from leveret.node.doors.socket import ControlServer
-from leveret.node.operations.controls import Arguments, ControlError, Controls
-from leveret.node.operations.replies import (
+from leveret.management.control_socket import ControlServer
+from leveret.management.operations.controls import Arguments, ControlError, Controls
+from leveret.management.operations.replies import (
     ClusterStatus,
     GroupHere,
     GroupSeen,

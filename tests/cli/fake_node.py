@@ -72,9 +72,9 @@ async def _greet(stream: trio.SocketStream) -> None:
 
 def install() -> None:
     """Put the small node where the command looks for the real one."""
-    application = types.ModuleType("leveret.node.application")
+    application = types.ModuleType("leveret.server.application")
     application.run_node = run_node  # type: ignore[attr-defined]
-    sys.modules["leveret.node.application"] = application
+    sys.modules["leveret.server.application"] = application
 
 
 if __name__ == "__main__":

@@ -20,8 +20,8 @@ from leveret.cli.exits import BadConfiguration
 from leveret.cli.local.children import State
 from leveret.cli.local.nodes import LocalNode, prepare_folder
 from leveret.cli.local.screen import Row, Screen
+from leveret.management.operations.replies import Rates
 from leveret.node.configuration.sources import load_config
-from leveret.node.operations.replies import Rates
 from leveret.transport.identity import Address
 from tests.cli.canned_node import group_here, node_status
 from tests.support.nodes import BESIDE, answers_amqp, free_ports

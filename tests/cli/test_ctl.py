@@ -16,8 +16,8 @@ from leveret.cli.ctl.command import LONG, ctl, subjects
 from leveret.cli.figures import bytes_text, duration_text, rate_text
 from leveret.cli.find import find_node
 from leveret.cli.main import cli
-from leveret.node.operations.controls import ControlError
-from leveret.node.operations.replies import (
+from leveret.management.operations.controls import ControlError
+from leveret.management.operations.replies import (
     ClusterStatus,
     GroupSeen,
     JoinGuide,

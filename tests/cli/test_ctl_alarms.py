@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.node.operations.cluster.node import AlarmSeen, MemoryLimit
+from leveret.management.operations.cluster.node import AlarmSeen, MemoryLimit
 from tests.cli.canned_node import canned_node, recording_node
 
 

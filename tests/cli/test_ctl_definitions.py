@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
+from leveret.management.control_socket import LINE_BYTES_MAX
+from leveret.management.operations.definitions import Imported
 from leveret.node.definitions import files as definition_files
-from leveret.node.doors.socket import LINE_BYTES_MAX
-from leveret.node.operations.definitions import Imported
 from tests.cli.canned_node import canned_node, recording_node
 
 DONE = Imported(created=1, changed=0, exists=2, refused=[])

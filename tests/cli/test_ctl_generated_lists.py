@@ -8,7 +8,7 @@ import pika
 from click.testing import CliRunner
 
 from leveret.cli.main import cli
-from leveret.node.operations.registry import OPERATIONS
+from leveret.management.operations.registry import OPERATIONS
 from tests.support.nodes import node
 
 WORDS = {"queue": "log", "user": "guest"}

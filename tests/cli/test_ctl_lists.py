@@ -10,16 +10,16 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.node.operations.clients import (
+from leveret.management.operations.clients import (
     ChannelSeen,
     ClientSeen,
     Closed,
     ConnectionSeen,
     ConsumerSeen,
 )
-from leveret.node.operations.controls import ControlError
-from leveret.node.operations.entities import BindingSeen, ExchangeSeen, QueueSeen
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.controls import ControlError
+from leveret.management.operations.entities import BindingSeen, ExchangeSeen, QueueSeen
+from leveret.management.operations.replies import Listed
 from leveret.node.visible import visible
 from tests.cli.canned_node import canned_node, recording_node
 

@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.controls import ControlError
-from leveret.node.operations.policies import PolicySeen
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.controls import ControlError
+from leveret.management.operations.policies import PolicySeen
 from tests.cli.canned_node import canned_node, recording_node
 
 LIMIT = '{"max-length":5}'

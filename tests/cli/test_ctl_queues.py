@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.node.operations.queues.messages import Holder, MessageSeen
+from leveret.management.operations.queues.messages import Holder, MessageSeen
 from tests.cli.canned_node import recording_node
 
 

@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.controls import ControlError
-from leveret.node.operations.limits import UserLimitsSeen
-from leveret.node.operations.topic_permissions import TopicPermissionSeen
-from leveret.node.operations.users import PermissionSeen, UserSeen
-from leveret.node.operations.virtual_hosts import VirtualHostSeen
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.controls import ControlError
+from leveret.management.operations.limits import UserLimitsSeen
+from leveret.management.operations.topic_permissions import TopicPermissionSeen
+from leveret.management.operations.users import PermissionSeen, UserSeen
+from leveret.management.operations.virtual_hosts import VirtualHostSeen
 from tests.cli.canned_node import canned_node, recording_node
 
 CREATED = Outcome(outcome="created")

@@ -14,7 +14,7 @@ import trustme
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
-from leveret.node.operations.changes import Outcome
+from leveret.management.operations.changes import Outcome
 from tests.cluster.test_operating import data_of
 from tests.support import nodes
 

@@ -12,10 +12,10 @@ import pytest
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
+from leveret.management.operations.definitions import Imported
+from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.replies import Listed
 from leveret.node.definitions.files import read_definitions
-from leveret.node.operations.definitions import Imported
-from leveret.node.operations.entities import QueueSeen
-from leveret.node.operations.replies import Listed
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.cluster.test_operating import ctl, data_of
 from tests.support.nodes import LeveretProcess

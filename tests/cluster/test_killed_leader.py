@@ -11,7 +11,7 @@ import pytest
 from chaos.load import Consumer, Publisher
 from chaos.verdict import judge
 from leveret.cli.ask import ask_once
-from leveret.node.operations.replies import NodeStatus
+from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster
 
 BACKLOG = 500

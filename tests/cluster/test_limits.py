@@ -9,8 +9,8 @@ import pytest
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
-from leveret.node.operations.limits import UserLimitsSeen, VirtualHostLimitsSeen
-from leveret.node.operations.virtual_hosts import VirtualHostSeen
+from leveret.management.operations.limits import UserLimitsSeen, VirtualHostLimitsSeen
+from leveret.management.operations.virtual_hosts import VirtualHostSeen
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
 from tests.cluster.test_users import EVERYTHING, client, do, parameters, wait_until

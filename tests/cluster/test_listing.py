@@ -13,10 +13,10 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.clients import ClientSeen, Closed
-from leveret.node.operations.entities import BindingSeen, ExchangeSeen, Purged, QueueSeen
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.clients import ClientSeen, Closed
+from leveret.management.operations.entities import BindingSeen, ExchangeSeen, Purged, QueueSeen
+from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
 from tests.support.nodes import LeveretProcess

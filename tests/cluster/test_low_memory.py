@@ -9,8 +9,8 @@ from pathlib import Path
 from chaos.load import Consumer, Publisher
 from chaos.verdict import judge
 from leveret.cli.ask import ask_once
-from leveret.node.operations.cluster.node import AlarmSeen, MemoryLimit
-from leveret.node.operations.replies import NodeStatus
+from leveret.management.operations.cluster.node import AlarmSeen, MemoryLimit
+from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster, NodeMaker, Opener
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import wait_for

@@ -12,9 +12,9 @@ import pytest
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import Failure, NotDone
-from leveret.node.operations.entities import QueueSeen
-from leveret.node.operations.queues.actions import Moved
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.actions import Moved
+from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster, Opener
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of

@@ -14,7 +14,7 @@ import pytest
 
 from chaos.load import Publisher
 from leveret.cli.ask import ask_once
-from leveret.node.operations.replies import ClusterStatus, NodeStatus, Rebalanced
+from leveret.management.operations.replies import ClusterStatus, NodeStatus, Rebalanced
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
 from tests.support.nodes import LeveretProcess

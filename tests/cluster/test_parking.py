@@ -10,9 +10,9 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.ask import ask_once
-from leveret.node.operations.entities import QueueSeen
-from leveret.node.operations.queues.messages import MessageSeen
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.messages import MessageSeen
+from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import NodeMaker, Opener
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of

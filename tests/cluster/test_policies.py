@@ -8,9 +8,9 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.ask import ask_once
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.entities import QueueSeen
-from leveret.node.operations.replies import Listed, NodeStatus
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.replies import Listed, NodeStatus
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of
 from tests.support.leaders import wait_spread

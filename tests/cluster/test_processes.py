@@ -12,7 +12,7 @@ import pytest
 from leveret.cli.ask import ask_once
 from leveret.cli.find import find_node
 from leveret.cli.main import cli
-from leveret.node.operations.replies import NodeStatus
+from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess, free_port, free_ports
 from tests.support.waiting import wait_until

@@ -8,9 +8,9 @@ from collections import Counter
 import pika
 
 from leveret.cli.ask import ask_once
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.processors import ProcessorSeen
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.processors import ProcessorSeen
+from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_listing import wait_for
 from tests.cluster.test_operating import data_of

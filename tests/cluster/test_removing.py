@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from leveret.cli.ask import ask_once
-from leveret.node.operations.replies import ClusterStatus
+from leveret.management.operations.replies import ClusterStatus
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_lost_disks import drain, publish_some
 from tests.cluster.test_operating import ctl, data_of

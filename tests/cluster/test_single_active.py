@@ -11,8 +11,8 @@ from pathlib import Path
 import pika
 
 from leveret.cli.ask import ask_once
-from leveret.node.operations.entities import QueueSeen
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster, Opener
 from tests.support.nodes import LeveretProcess
 

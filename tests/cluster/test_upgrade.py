@@ -13,7 +13,7 @@ from chaos.load import Consumer, Publisher
 from chaos.verdict import judge
 from leveret.cli.ask import ask_once
 from leveret.consensus import NEWEST_FORMAT
-from leveret.node.operations.replies import ClusterStatus, Digests
+from leveret.management.operations.replies import ClusterStatus, Digests
 from tests.cluster.conftest import Opener
 from tests.support import nodes, released
 from tests.support.nodes import LeveretProcess

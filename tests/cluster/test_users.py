@@ -12,9 +12,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.users import PermissionSeen, UserSeen
-from leveret.node.operations.virtual_hosts import VirtualHostSeen
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.users import PermissionSeen, UserSeen
+from leveret.management.operations.virtual_hosts import VirtualHostSeen
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.cluster.test_operating import data_of
 from tests.support.nodes import LeveretProcess

@@ -18,15 +18,15 @@ from urllib.parse import quote
 from uuid import UUID
 
 from leveret.amqp import Properties, spec
-from leveret.amqp10 import performatives as said
-from leveret.amqp10.codec import frame_of
-from leveret.amqp10.states import Heading
-from leveret.amqp10.values import Described, Encoded, Symbol, ULong, encode
-from leveret.management.app import all_routes
-from leveret.mqtt.fields import binary, variable
-from leveret.node.doors.http import IN_BRACES, Route
+from leveret.management.http.app import all_routes
+from leveret.management.http.routing import IN_BRACES, Route
 from leveret.node.endpoints import Endpoints
-from leveret.stream import frames
+from leveret.protocols.amqp10 import performatives as said
+from leveret.protocols.amqp10.codec import frame_of
+from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.values import Described, Encoded, Symbol, ULong, encode
+from leveret.protocols.mqtt.fields import binary, variable
+from leveret.protocols.stream import frames
 from tests.support import stream_client
 
 KIB = 1024

@@ -8,16 +8,16 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.amqp10 import performatives as said
-from leveret.amqp10.codec import frame_of
-from leveret.amqp10.performatives import read
-from leveret.amqp10.states import Heading
-from leveret.amqp10.values import Described, Symbol, ULong, encode
 from leveret.client.streams import GONE, TcpStream
-from tests.amqp10.talk import GUEST, message, section
-from tests.amqp10.test_codec import anything, scalars
+from leveret.protocols.amqp10 import performatives as said
+from leveret.protocols.amqp10.codec import frame_of
+from leveret.protocols.amqp10.performatives import read
+from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.values import Described, Symbol, ULong, encode
 from tests.fuzz.search import LASTING
 from tests.fuzz.test_hostile_clients import ANSWER_WITHIN_S, run
+from tests.protocols.amqp10.talk import GUEST, message, section
+from tests.protocols.amqp10.test_codec import anything, scalars
 
 LOGIN = (
     Heading.SASL.value

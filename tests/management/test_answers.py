@@ -9,16 +9,16 @@ from collections import Counter
 import trio
 
 from leveret.client import connect
-from leveret.node.doors import lists
-from leveret.node.operations import entities
-from leveret.node.operations.admin import Admin
+from leveret.management.http import paging
+from leveret.management.operations import entities
+from leveret.management.operations.admin import Admin
 from tests.support.http_api import managed
 
 
 async def test_a_long_list_is_written_in_parts_and_says_the_same(
     autojump_clock, monkeypatch
 ) -> None:
-    written, real = [], lists.encode
+    written, real = [], paging.encode
 
     def encode(value):
         written.append(value)
@@ -28,8 +28,8 @@ async def test_a_long_list_is_written_in_parts_and_says_the_same(
         for number in range(5):
             await here.api.call("PUT", f"/api/queues/%2F/q{number}", {})
         whole = await here.api.get("/api/queues", columns="name")
-        monkeypatch.setattr(lists, "ROWS_AT_ONCE", 2)
-        monkeypatch.setattr(lists, "encode", encode)
+        monkeypatch.setattr(paging, "ROWS_AT_ONCE", 2)
+        monkeypatch.setattr(paging, "encode", encode)
         parts = await here.api.get("/api/queues", columns="name")
         none = await here.api.get("/api/connections")
 

@@ -13,7 +13,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from leveret.client import connect
-from leveret.management.app import PAGE
+from leveret.management.http.app import PAGE
 from tests.support.http_api import managed
 
 FOLDER = PAGE / "grafana"

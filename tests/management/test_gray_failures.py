@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from leveret.cli.ctl.tables import cluster_tables, node_table
-from leveret.node.operations.cluster.node import status
-from leveret.node.operations.cluster.status import cluster_status
+from leveret.management.operations.cluster.node import status
+from leveret.management.operations.cluster.status import cluster_status
 from leveret.testing.disk import _MemoryAppendFile
 from leveret.transport import Address
 from tests.support.http_api import Api, managed

@@ -7,11 +7,11 @@ from typing import cast
 import trio
 
 from leveret.client import connect
-from leveret.management.overview import History
-from leveret.node.doors.calls import Call
-from leveret.node.operations.cluster.overview import PastSeen
-from leveret.node.operations.controls import Controls
-from leveret.node.operations.rates import Past
+from leveret.management.http.overview import History
+from leveret.management.http.request import Call
+from leveret.management.operations.cluster.overview import PastSeen
+from leveret.management.operations.controls import Controls
+from leveret.management.operations.rates import Past
 from tests.support.http_api import managed
 
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from leveret.client import connect
-from leveret.management import app, live
-from leveret.management.live import changes
+from leveret.management.http import app, live
+from leveret.management.http.live import changes
 from leveret.testing import broker
 from tests.support.http_api import managed
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from leveret.client import connect
-from leveret.node.doors import lists
-from leveret.node.operations import clients, long_lists
+from leveret.management.http import paging
+from leveret.management.operations import clients, long_lists
 from tests.support.http_api import Api, managed
 
 
@@ -57,7 +57,7 @@ async def test_clients_have_turns_while_many_rows_are_listed(autojump_clock, mon
             # Read once, so that the two looks differ in nothing else.
             bindings = await here.api.get("/api/bindings")
             few = await turns_during(here.api, "/api/bindings")
-            for module in (long_lists, lists):
+            for module in (long_lists, paging):
                 monkeypatch.setattr(module, "ROWS_AT_ONCE", 1)
             many = await turns_during(here.api, "/api/bindings")
 

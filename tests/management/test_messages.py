@@ -57,7 +57,7 @@ async def test_a_publisher_that_an_alarm_holds_is_answered_and_gone(autojump_clo
 
 
 async def test_a_call_gets_no_more_than_memory_is_meant_for(autojump_clock, monkeypatch) -> None:
-    monkeypatch.setattr("leveret.management.messages.GET_BYTES_MAX", 2 * len("hare") + 1)
+    monkeypatch.setattr("leveret.management.http.messages.GET_BYTES_MAX", 2 * len("hare") + 1)
     async with managed() as here:
         await fill(here.api, 5)
         got = (await here.api.call("POST", GET, {"count": 5})).fields

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from leveret.client import connect
-from leveret.node.operations.controls import Arguments, Controls
+from leveret.management.operations.controls import Arguments, Controls
 from tests.support.http_api import managed
 
 

@@ -64,7 +64,7 @@ async def test_a_node_that_looked_into_a_part_of_its_queues_says_so(
     async with managed() as here:
         await here.api.call("PUT", "/api/queues/%2F/q", {})
         whole = await here.api.get("/api/delayed")
-        monkeypatch.setattr("leveret.node.operations.queues.delayed.LOOK_WITHIN_S", 0)
+        monkeypatch.setattr("leveret.management.operations.queues.delayed.LOOK_WITHIN_S", 0)
         part = await here.api.get("/api/delayed")
 
     assert ([], ["node-1"]) == (whole["silent"], part["silent"])

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import quote
 
 from leveret.client import connect
-from leveret.management import app
+from leveret.management.http import app
 from tests.support.http_api import Api, managed
 
 TAGS = ("none", "management", "policymaker", "monitoring", "administrator")

@@ -12,7 +12,7 @@ import trio
 import trustme
 
 from leveret.client import connect
-from leveret.management import ports, visits
+from leveret.management.http import ports, visits
 from leveret.testing import broker
 
 CALL = (

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from leveret.client import Channel, Properties, connect
-from leveret.node.operations.controls import ControlError
+from leveret.management.operations.controls import ControlError
 from leveret.tasks.control import REPLIES, REQUESTS
 from leveret.tasks.endpoint.postbox import STREAM
 from leveret.tasks.events import EXCHANGE
@@ -109,7 +109,7 @@ async def test_results_that_could_not_be_read_once_are_read_at_the_next_look(
         for one in (b"[" * 4_000, body):
             await channel.publish(one, STREAM, properties=Properties())
         with monkeypatch.context() as patched:
-            patched.setattr("leveret.node.operations.queues.messages.ask_leader", refuse)
+            patched.setattr("leveret.management.operations.queues.messages.ask_leader", refuse)
             failed = await api.get(PLACE)
         seen = await api.get(PLACE)
 

@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from leveret.management import visits
-from leveret.mqtt.packets import Connect, Publish
+from leveret.management.http import visits
+from leveret.protocols.mqtt.packets import Connect, Publish
 from leveret.testing import broker
-from tests.mqtt.talk import encode
+from tests.protocols.mqtt.talk import encode
 
 UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

@@ -6,8 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from leveret.mqtt.packets import Connect
-from tests.mqtt.talk import encode
+from leveret.protocols.mqtt.packets import Connect
+from tests.protocols.mqtt.talk import encode
 from tests.support.http_api import Api, managed
 
 CONNECTED = b"\x20\x02\x00\x00"

@@ -10,7 +10,7 @@ from leveret.broker.access import LoginRefused
 from leveret.broker.passwords import export_password_hash, hash_password, hash_slowly, is_slow
 from leveret.catalog import ChangeRefused
 from leveret.catalog.commands import PutUser, RehashPassword
-from leveret.node import boot
+from leveret.server import boot
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")

@@ -12,7 +12,7 @@ from chaos.simulation.client import Client, Gone, Refused
 from chaos.simulation.mutations import mutated
 from chaos.simulation.world import AMQP_PORT, World, run, until
 from leveret.amqp import Ack, ContentReceived, spec
-from leveret.node.operations.repair import repair, scrub
+from leveret.management.operations.repair import repair, scrub
 from leveret.node.repair.losses import Losses
 from leveret.node.repair.offline import CannotRepair, repair_folder
 from leveret.storage.cache import CommandCache

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from leveret.amqp import Properties
 from leveret.client import Channel, connect
 from leveret.node.machine.steady_clock import JUMP_MAX_MS, SteadyClock
-from leveret.node.outside import Outside
+from leveret.server.environment import Outside
 from leveret.testing import broker, cluster
 from leveret.testing import node as node_under_test
 

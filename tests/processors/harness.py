@@ -9,11 +9,11 @@ from typing import Any
 import trio
 
 from leveret.client import Connection, Message, connect
-from leveret.node.operations.changes import Outcome
-from leveret.node.operations.controls import OWNER
-from leveret.node.operations.entities import QueueSeen
-from leveret.node.operations.processors import ProcessorSeen
-from leveret.node.operations.replies import Listed
+from leveret.management.operations.changes import Outcome
+from leveret.management.operations.controls import OWNER
+from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.processors import ProcessorSeen
+from leveret.management.operations.replies import Listed
 from tests.support.http_api import Managed, managed
 
 END_WITHIN_S = 120.0

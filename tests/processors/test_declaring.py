@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from leveret.management.operations.controls import OWNER, ControlError
 from leveret.node.members.upgrades import Upgrades
-from leveret.node.operations.controls import OWNER, ControlError
 from leveret.processors.definition import DefinitionError, read_definition
 from tests.support.http_api import managed
 

@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from leveret.amqp import Properties, encode_record, encode_route
-from leveret.node.operations.controls import ControlError
+from leveret.management.operations.controls import ControlError
 from leveret.processors.content import Taken
 from leveret.processors.definition import WebHook
 from leveret.processors.web import Calling

@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 import trio
 
-from leveret.management.app import make_app
-from leveret.node.operations.controls import Controls
+from leveret.management.http.app import make_app
+from leveret.management.operations.controls import Controls
 from leveret.testing import cluster
 from leveret.testing.brokers import Cluster
 

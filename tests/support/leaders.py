@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from leveret.cli.ask import ask_once
-from leveret.node.operations.replies import NodeStatus
+from leveret.management.operations.replies import NodeStatus
 from tests.support.nodes import LeveretProcess
 
 SPREAD_WITHIN_S = 15.0

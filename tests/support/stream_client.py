@@ -12,8 +12,8 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin
 import msgspec
 import trio
 
-from leveret.stream import codec, frames
-from leveret.stream.frames import Code, OffsetSpec, Start
+from leveret.protocols.stream import codec, frames
+from leveret.protocols.stream.frames import Code, OffsetSpec, Start
 
 E = TypeVar("E")
 

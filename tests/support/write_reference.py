@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from leveret.cli.ctl.command import LONG, ctl, subjects
-from leveret.management.app import all_routes
+from leveret.management.http.app import all_routes
 
 REFERENCE = Path(__file__).parents[2] / "docs/reference"
 CALLS = {

@@ -11,7 +11,7 @@ import trio
 
 from leveret.broker.queues.actions import searching
 from leveret.client import Channel, Properties, connect
-from leveret.node.operations.tracing import search as operations
+from leveret.management.operations.tracing import search as operations
 from tests.support.http_api import Answer, Api, managed
 
 BODIES = [

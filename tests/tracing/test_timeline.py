@@ -13,7 +13,7 @@ import trio
 
 from leveret.broker.tracing.copies import Copies
 from leveret.client import Channel, Properties, PublishRefused, connect
-from leveret.node.operations.tracing.timeline import STEPS_MAX, TASKS_MAX
+from leveret.management.operations.tracing.timeline import STEPS_MAX, TASKS_MAX
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, Managed, managed

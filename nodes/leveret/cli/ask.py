@@ -12,8 +12,13 @@ from typing import Final, Self, TypeVar
 import trio
 
 from leveret.cli.exits import DataUnusable, Failure, InternalFailure, NodeUnreachable, NotDone
-from leveret.node.doors.socket import short_path
-from leveret.node.operations.controls import ControlError, ErrorKind, decode_answer, encode_request
+from leveret.management.control_socket import short_path
+from leveret.management.operations.controls import (
+    ControlError,
+    ErrorKind,
+    decode_answer,
+    encode_request,
+)
 
 R = TypeVar("R")
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from leveret.cli.exits import BadConfiguration, NodeUnreachable
+from leveret.management.control_socket import SOCKET_FILE, short_path
 from leveret.node.configuration.sections import environment_name
-from leveret.node.doors.socket import SOCKET_FILE, short_path
 from leveret.node.machine.folder import folder_of, further
 
 NODES = Path(".leveret")

@@ -21,18 +21,18 @@ from leveret.cli.local.children import NODE_PROGRAM
 from leveret.cli.local.free_ports import trouble_with
 from leveret.cli.options import configuration_options, read_configuration
 from leveret.cli.welcome import node_welcome
-from leveret.management.ports import Ports, bind
+from leveret.management.http.ports import Ports, bind
+from leveret.management.operations.controls import Controls
+from leveret.management.operations.parts import NodeParts
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag
 from leveret.node.endpoints import Endpoints
 from leveret.node.logs import set_up_logging
 from leveret.node.machine.folder import FolderUnusable, further, hold_folder
 from leveret.node.members.membership import membership_in
-from leveret.node.operations.controls import Controls
-from leveret.node.operations.parts import NodeParts
-from leveret.node.processes import SharedPorts, member_config
 from leveret.node.recent_log import keep_recent_events
 from leveret.node.version import version
+from leveret.server.processes import SharedPorts, member_config
 from leveret.transport.identity import Address
 
 GRACE_S = 1.0
@@ -203,7 +203,7 @@ async def _serve_management(
     """Serve browsers and tools; clients are not kept waiting for the libraries for that."""
 
     def load() -> Callable[[NodeParts, Controls, Ports], Awaitable[None]]:
-        from leveret.management.server import serve_ports  # noqa: PLC0415 - half a second
+        from leveret.management.http.server import serve_ports  # noqa: PLC0415 - half a second
 
         return serve_ports
 
@@ -223,8 +223,8 @@ def run(config: NodeConfig, *, parent: int | None = None, is_process: bool = Fal
     Raises:
         Failure: it could not start, or failed later.
     """
-    from leveret.node.application import run_node  # noqa: PLC0415 - the whole broker; only here
-    from leveret.node.outside import REAL  # noqa: PLC0415 - likewise
+    from leveret.server.application import run_node  # noqa: PLC0415 - the whole broker; only here
+    from leveret.server.environment import REAL  # noqa: PLC0415 - likewise
 
     said = config.management
     is_managed = bool(said.listen or said.tls_listen or said.metrics_listen)

@@ -32,12 +32,12 @@ from leveret.cli.failures import failure_of, unusable_port
 from leveret.cli.lifetime import stopped_by_signals
 from leveret.cli.local.children import POLL_S, Child, State, stop_children
 from leveret.cli.local.free_ports import trouble_with
+from leveret.management.operations.replies import ClusterStatus, NodeStatus
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.folder import FolderUnusable, folder_of, hold_folder
 from leveret.node.machine.memory import processors
 from leveret.node.members.membership import membership_in
-from leveret.node.operations.replies import ClusterStatus, NodeStatus
-from leveret.node.processes import TooFewProcesses, numbers
+from leveret.server.processes import TooFewProcesses, numbers
 from leveret.transport.identity import Address
 
 log = logging.getLogger("leveret.processes")

@@ -1,6 +1,5 @@
-"""Management: RabbitMQ's HTTP API, metrics, and a page for browsers.
+"""Everything that operators use: the operations, and the interfaces that offer them.
 
-Routes have the node do operations (`node.operations`) as the user who calls, or do over AMQP what
-AMQP has a method for. What a user may is decided behind this package, never in it.
-docs/internals/interfaces.md says how a route is added.
+The HTTP API (`http`), the control socket, the commands of `leveret ctl` (`click_commands`) and
+the management address of AMQP 1.0 are all built from the descriptions in `operations`.
 """

@@ -1,1 +1,1 @@
-"""A whole node: its configuration, its log, and the place where all parts are put together."""
+"""The state of a node: its configuration, members, definitions, alarms and log."""

@@ -11,7 +11,7 @@ from typing import Self
 import trio
 
 from leveret.client.streams import HOSTS_IN_MEMORY
-from leveret.node.outside import Management
+from leveret.server.environment import Management
 from leveret.transport import Address
 
 from .network import LOOPBACK, Host, Network
@@ -75,7 +75,7 @@ class Group:
         management = self._management
         if any(name.startswith("management.") for name in self._settings):
             # Takes a third of a second, which tests of messages should not pay.
-            from leveret.management.server import serve as management  # noqa: PLC0415
+            from leveret.management.http.server import serve as management  # noqa: PLC0415
         network, clock = Network(), WallClock()
         if self._is_loopback:
             addresses = [Address(LOOPBACK, 0)] * self._size

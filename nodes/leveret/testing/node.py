@@ -7,10 +7,10 @@ from random import Random
 
 import trio
 
-from leveret.node.boot import serve_until
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
-from leveret.node.outside import Management
+from leveret.server.boot import serve_until
+from leveret.server.environment import Management
 from leveret.transport import Address, Sockets
 
 from .disk import MemoryDisk

@@ -12,7 +12,7 @@ import trio
 
 from leveret.catalog.model import PasswordHash
 from leveret.node.configuration.sections import NodeConfig
-from leveret.node.outside import Management, Outside
+from leveret.server.environment import Management, Outside
 from leveret.transport import Sockets
 
 from .disk import MemoryDisk

@@ -13,9 +13,9 @@ import trio
 from selenium.webdriver.support.ui import Select
 
 from leveret.client import ClientError, Properties, connect
-from leveret.node.doors.calls import Call
-from leveret.node.operations.controls import ControlError
-from leveret.node.operations.operation import Operation
+from leveret.management.http.request import Call
+from leveret.management.operations.controls import ControlError
+from leveret.management.operations.operation import Operation
 from leveret.tasks.calls.planning import parts_queue
 from leveret.tasks.events import EXCHANGE
 from tests.support.browser import Visitor, needs_browser, visited

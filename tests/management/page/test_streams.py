@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from leveret.stream import frames
-from tests.stream.talk import SETTINGS, join, send
+from leveret.protocols.stream import frames
+from tests.protocols.stream.talk import SETTINGS, join, send
 from tests.support.browser import Visitor, needs_browser, visited
 
 pytestmark = needs_browser

@@ -11,7 +11,7 @@ import trio
 from leveret.cli.ask import ask_node
 from leveret.cli.ctl.target import Target, asks
 from leveret.cli.exits import NodeUnreachable, NotDone
-from leveret.node.operations.application import ApplicationState
+from leveret.management.operations.application import ApplicationState
 
 SUBJECT: Final = "Nodes and cluster"
 WITHIN_S: Final = 60.0

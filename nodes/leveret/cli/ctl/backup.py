@@ -23,10 +23,10 @@ from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node
 from leveret.cli.say import say
 from leveret.consensus import NoCopy
-from leveret.node.backup import BackedUp, back_up
-from leveret.node.outside import REAL
-from leveret.node.restoring import CannotRestore
-from leveret.node.restoring import restore as do_restore
+from leveret.server.backup import BackedUp, back_up
+from leveret.server.environment import REAL
+from leveret.server.restore import CannotRestore
+from leveret.server.restore import restore as do_restore
 from leveret.storage import RealDisk, StorageError, SyncFailed
 from leveret.transport.security import sync_folder
 

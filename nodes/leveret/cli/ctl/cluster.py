@@ -18,12 +18,16 @@ from leveret.cli.exits import InternalFailure, NotDone
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node
 from leveret.cli.say import say
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.cluster.leadership import cluster_rebalance, cluster_transfer
-from leveret.node.operations.cluster.membership import cluster_add, cluster_remove, cluster_token
-from leveret.node.operations.cluster.status import cluster_status
-from leveret.node.operations.cluster.survival import cluster_survive
-from leveret.node.operations.replies import (
+from leveret.management.click_commands import help_of
+from leveret.management.operations.cluster.leadership import cluster_rebalance, cluster_transfer
+from leveret.management.operations.cluster.membership import (
+    cluster_add,
+    cluster_remove,
+    cluster_token,
+)
+from leveret.management.operations.cluster.status import cluster_status
+from leveret.management.operations.cluster.survival import cluster_survive
+from leveret.management.operations.replies import (
     ClusterStatus,
     CopiesMove,
     JoinGuide,

@@ -8,8 +8,8 @@ from typing import Final
 import click
 
 from leveret.cli.ctl.target import asks
-from leveret.node.doors.cli import commands_of
-from leveret.node.operations.registry import OPERATIONS, find, subject_of
+from leveret.management.click_commands import commands_of
+from leveret.management.operations.registry import OPERATIONS, find, subject_of
 
 LONG: Final = 1000
 """Longer than any name or description, so that none is cut."""

@@ -13,10 +13,14 @@ import msgspec
 from leveret.cli.ctl.target import Target, asks, json_text, print_json
 from leveret.cli.exits import BadConfiguration, NotDone
 from leveret.cli.say import say
+from leveret.management.click_commands import help_of
+from leveret.management.operations.definitions import (
+    Imported,
+    export_definitions,
+    import_definitions,
+)
 from leveret.node.definitions.contents import Definitions, DefinitionsError, Start, named
 from leveret.node.definitions.files import batches, decode_definitions
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.definitions import Imported, export_definitions, import_definitions
 from leveret.node.visible import visible
 
 ONE_VHOST: Final = click.option(

@@ -9,8 +9,8 @@ from typing import Final
 import click
 
 from leveret.cli.ctl.target import VHOST, Target, asks
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.clients import (
+from leveret.management.click_commands import help_of
+from leveret.management.operations.clients import (
     ChannelSeen,
     Closed,
     ConnectionSeen,
@@ -18,9 +18,9 @@ from leveret.node.operations.clients import (
     close_all_connections,
     list_clients,
 )
-from leveret.node.operations.entities import BindingSeen, ExchangeSeen, QueueSeen, list_queues
-from leveret.node.operations.limits import list_user_limits, list_vhost_limits
-from leveret.node.operations.processors import list_processors
+from leveret.management.operations.entities import BindingSeen, ExchangeSeen, QueueSeen, list_queues
+from leveret.management.operations.limits import list_user_limits, list_vhost_limits
+from leveret.management.operations.processors import list_processors
 
 SUBJECT: Final = "Queues, exchanges and clients"
 PROCESSORS: Final = ("vhost", "name", "type", "source", "state", "node", "processed", "failed")

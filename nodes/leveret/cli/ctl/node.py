@@ -11,10 +11,10 @@ from leveret.cli.ctl.tables import node_table
 from leveret.cli.ctl.target import Target, asks, node_options, print_json
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node
+from leveret.management.click_commands import help_of
+from leveret.management.operations.cluster.node import set_vm_memory_high_watermark, status
+from leveret.management.operations.replies import NodeStatus
 from leveret.node.configuration.units import WATERMARK
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.cluster.node import set_vm_memory_high_watermark, status
-from leveret.node.operations.replies import NodeStatus
 
 
 @click.command("set_vm_memory_high_watermark", help=help_of(set_vm_memory_high_watermark.help))

@@ -11,10 +11,15 @@ import msgspec
 
 from leveret.broker.queues.actions.peeking import PEEK_MAX
 from leveret.cli.ctl.target import VHOST, Target, asks
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.operation import Operation
-from leveret.node.operations.queues.actions import Moved, cancel_delayed, move_messages
-from leveret.node.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, list_delayed, peek
+from leveret.management.click_commands import help_of
+from leveret.management.operations.operation import Operation
+from leveret.management.operations.queues.actions import Moved, cancel_delayed, move_messages
+from leveret.management.operations.queues.messages import (
+    BODY_BYTES_MAX,
+    MessageSeen,
+    list_delayed,
+    peek,
+)
 
 MOVE_AT_ONCE: Final = 1_000_000
 """Messages that are asked for in one request."""

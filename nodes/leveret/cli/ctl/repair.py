@@ -22,9 +22,9 @@ from leveret.cli.exits import DataUnusable, NodeUnreachable, NotDone
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node, is_running, stopped_node
 from leveret.cli.say import say
-from leveret.node.doors.cli import help_of
-from leveret.node.operations import repair as operations
-from leveret.node.operations.repair import Scrub, Scrubs
+from leveret.management.click_commands import help_of
+from leveret.management.operations import repair as operations
+from leveret.management.operations.repair import Scrub, Scrubs
 from leveret.node.repair.losses import Losses
 from leveret.node.repair.offline import CannotRepair, repair_folder
 from leveret.node.visible import visible

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from leveret.cli.figures import bytes_text, count_text, duration_text, rate_text, short_count
-from leveret.node.operations.replies import (
+from leveret.management.operations.replies import (
     ClusterStatus,
     CopiesMove,
     MemberSeen,

@@ -14,7 +14,7 @@ from leveret.cli.ask import ask_once
 from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.find import find_node
 from leveret.cli.say import say
-from leveret.node.operations.operation import Operation
+from leveret.management.operations.operation import Operation
 from leveret.node.visible import visible, visible_json
 
 F = TypeVar("F", bound=Callable[..., object])

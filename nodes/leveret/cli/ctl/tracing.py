@@ -13,12 +13,12 @@ import msgspec
 from leveret.broker.queues.actions.peeking import PEEK_MAX
 from leveret.cli.ctl.target import VHOST, Target, asks
 from leveret.cli.say import say
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.entities import list_queues
-from leveret.node.operations.routes import MissSeen, Route, explain_route
-from leveret.node.operations.tracing.diagnosis import diagnose_queue
-from leveret.node.operations.tracing.search import search_messages
-from leveret.node.operations.tracing.timeline import Timeline, trace
+from leveret.management.click_commands import help_of
+from leveret.management.operations.entities import list_queues
+from leveret.management.operations.routes import MissSeen, Route, explain_route
+from leveret.management.operations.tracing.diagnosis import diagnose_queue
+from leveret.management.operations.tracing.search import search_messages
+from leveret.management.operations.tracing.timeline import Timeline, trace
 from leveret.node.visible import visible
 
 SUBJECT: Final = "Messages"

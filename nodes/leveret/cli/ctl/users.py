@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from leveret.cli.ctl.target import Target, asks
-from leveret.node.doors.cli import help_of, secret
-from leveret.node.operations.users import authenticate_user
+from leveret.management.click_commands import help_of, secret
+from leveret.management.operations.users import authenticate_user
 
 
 @click.command("authenticate_user", help=help_of(authenticate_user.help))

@@ -9,8 +9,8 @@ import click
 from leveret.cli.ctl.target import VHOST, Target, asks, print_json
 from leveret.cli.say import say
 from leveret.histories.timeline import Event
-from leveret.node.doors.cli import help_of
-from leveret.node.operations.workflows.runs import EVENTS_MAX, RunSeen, show_run
+from leveret.management.click_commands import help_of
+from leveret.management.operations.workflows.runs import EVENTS_MAX, RunSeen, show_run
 from leveret.node.visible import visible
 
 CELL_MAX = 60

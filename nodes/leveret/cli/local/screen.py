@@ -14,7 +14,7 @@ from leveret.cli.figures import short_count
 from leveret.cli.local.children import State
 from leveret.cli.local.nodes import LocalNode
 from leveret.cli.local.terminal import LiveTable
-from leveret.node.operations.replies import NodeStatus
+from leveret.management.operations.replies import NodeStatus
 
 _COLORS = {State.UP: "green", State.STARTING: "yellow", State.DOWN: "red"}
 REFRESH_PER_S: Final = 4.0

@@ -11,8 +11,8 @@ import trio
 
 from leveret.cli.ask import NodeSocket
 from leveret.cli.local.nodes import LocalNode
-from leveret.node.operations.controls import ControlError
-from leveret.node.operations.replies import GroupHere, NodeStatus
+from leveret.management.operations.controls import ControlError
+from leveret.management.operations.replies import GroupHere, NodeStatus
 
 ASK_EVERY_S: Final = 0.5
 ANSWER_WITHIN_S: Final = 1.0

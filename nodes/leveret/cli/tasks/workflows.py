@@ -23,9 +23,9 @@ from leveret.cli.tasks.app import of_the_project, with_app
 from leveret.client.address import parse_url
 from leveret.histories.history import History
 from leveret.histories.records import Record
-from leveret.node.operations.operation import Operation
-from leveret.node.operations.workflows.reading import read_history
-from leveret.node.operations.workflows.runs import OPEN, list_runs
+from leveret.management.operations.operation import Operation
+from leveret.management.operations.workflows.reading import read_history
+from leveret.management.operations.workflows.runs import OPEN, list_runs
 from leveret.node.visible import visible
 from leveret.tasks import App
 

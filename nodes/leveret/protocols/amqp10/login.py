@@ -1,0 +1,195 @@
+"""The beginning of a connection: SASL, and `open`.
+
+Spec: AMQP 1.0, 2.4 and 5.3.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.amqp.states import ConnectionState
+from leveret.broker.access import LoginRefused, VirtualHostRefused
+from leveret.broker.clients.session import Session
+from leveret.broker.connections.beginning import Beginning, HandshakeFailed
+from leveret.broker.connections.handshake import credentials
+from leveret.broker.connections.one_channel import OneChannelCodec
+
+from .codec import FRAME_MAX, FRAME_MIN, Decoder, Event, Failed, Said, frame_of
+from .errors import INVALID_FIELD, NOT_ALLOWED, Failure, failure_of
+from .performatives import Close, Composite, Open, SaslInit, SaslMechanisms, SaslOutcome, error_said
+from .session import SESSIONS_MAX
+from .states import Heading
+from .values import Array, Symbol
+
+if TYPE_CHECKING:
+    from leveret.amqp.errors import AmqpError
+    from leveret.amqp.events import Event as ClientEvent
+    from leveret.catalog.model import User
+
+log = logging.getLogger(__name__)
+
+VERSION: Final = "4.2.0"
+"""The RabbitMQ that clients of AMQP 1.0 find: its own refuse one before 4.0,
+and use filters and direct reply-to only with this one."""
+CAPABILITIES: Final = ("LINK_PAIR_V1_0", "ANONYMOUS-RELAY")
+IDLE_MS_MIN: Final = 1_000
+VHOST: Final = "vhost:"
+"""What `hostname` begins with if it names a virtual host, and not a machine."""
+
+
+class Codec(OneChannelCodec[Decoder]):
+    """That of AMQP 1.0."""
+
+    def __init__(self, message_size_max: int) -> None:
+        super().__init__(Decoder(message_size_max))
+        self.frame_max = FRAME_MIN
+
+    def fail(self, error: AmqpError) -> bytes:
+        """Return the octets that end the conversation after a crash."""
+        self.state = ConnectionState.CLOSED
+        return frame_of(0, Close(error_said(failure_of(error))))
+
+
+class Login(Beginning[Codec]):
+    """One connection's way to `open`."""
+
+    _events: deque[Event]
+
+    async def run(self, number: int) -> tuple[Session, list[ClientEvent]]:
+        """See `Beginning.run`; the first event is `open`, which is answered."""
+        self._events = deque()
+        await self._expect(Heading.SASL, answers=True)
+        mechanisms = self._offered("EXTERNAL", "PLAIN", "AMQPLAIN", "ANONYMOUS")
+        await self._say(SaslMechanisms(Array(map(Symbol, mechanisms))), is_sasl=True)
+        init = await self._next()
+        assert isinstance(init, Said), "the decoder lets nothing else through"
+        assert isinstance(init.what, SaslInit), "likewise"
+        user = await self._user(init.what)
+        await self._say(SaslOutcome(0), is_sasl=True)
+        await self._expect(Heading.AMQP, answers=True)
+        opening = await self._next()
+        assert isinstance(opening, Said), "the decoder lets nothing else through"
+        if not isinstance(opening.what, Open):
+            raise HandshakeFailed
+        session = await self._enter(number, user, opening.what)
+        self._protocol.state = ConnectionState.RUNNING
+        return session, [opening, *self._events]  # type: ignore[list-item]
+
+    async def _user(self, init: SaslInit) -> str:
+        """Return who the client is."""
+        mechanism, response = str(init.mechanism), init.initial_response or b""
+        name = ""
+        if mechanism in {"PLAIN", "AMQPLAIN"}:
+            with suppress(LoginRefused):  # which `_found` raises again, to be told like the others
+                name = credentials(mechanism, response)[0]
+        try:
+            return await self._log_in_as(name, mechanism, self._found(mechanism, response))
+        except LoginRefused:
+            await self._say(SaslOutcome(1), is_sasl=True)
+            raise HandshakeFailed from None
+
+    async def _found(self, mechanism: str, response: bytes) -> User:
+        if mechanism == "EXTERNAL" and self._certified is not None:
+            return await self._identify()
+        if mechanism == "ANONYMOUS" and self._greeting.anonymous_user:
+            return self._access.identify(
+                self._greeting.anonymous_user, is_loopback=self._is_loopback
+            )
+        return await self._check(*credentials(mechanism, response))
+
+    async def _enter(self, number: int, user: str, opening: Open) -> Session:
+        greeting = self._greeting
+        idle_ms = opening.idle_time_out or 0
+        # As plain numbers: they are shown in lists of connections.
+        frame_max = int(FRAME_MAX if opening.max_frame_size is None else opening.max_frame_size)
+        channel_max = SESSIONS_MAX - 1
+        if opening.channel_max is not None:
+            channel_max = min(int(opening.channel_max), channel_max)
+        hostname = opening.hostname or ""
+        vhost = hostname.removeprefix(VHOST) if hostname.startswith(VHOST) else "/"
+        self._protocol.frame_max = min(max(frame_max, FRAME_MIN), FRAME_MAX)
+        properties = greeting.properties
+        answer = Open(
+            container_id=str(properties["cluster_name"]),
+            max_frame_size=FRAME_MAX,
+            channel_max=channel_max,
+            idle_time_out=greeting.heartbeat_s * 500 or None,
+            offered_capabilities=Array(map(Symbol, CAPABILITIES)),
+            properties={
+                Symbol(name): VERSION if name == "version" else value
+                for name, value in properties.items()
+                if isinstance(value, str)
+            },
+        )
+        refusal: Failure | None = None
+        if frame_max < FRAME_MIN:
+            refusal = Failure(INVALID_FIELD, f"max-frame-size is below {FRAME_MIN}")
+        elif 0 < idle_ms < IDLE_MS_MIN:
+            refusal = Failure(INVALID_FIELD, f"idle-time-out is below {IDLE_MS_MIN} ms")
+        else:
+            refusal = self._refusal_of(number, user, vhost)
+        if refusal is not None:
+            reason = {"connection": self._name, "reason": str(refusal)}
+            log.warning("refused a client's connection", extra=reason)
+            # Without a word, as RabbitMQ: clients take an `open` for success, and one that is
+            # followed by `close` for a reason to connect again.
+            await trio.sleep(greeting.refused_login_delay_s)
+            raise HandshakeFailed
+        await self._say(answer)
+        return Session(
+            number=number,
+            name=self._name,
+            user=user,
+            vhost=vhost,
+            heartbeat_s=greeting.heartbeat_s,
+            capabilities={"connection.blocked": True},
+            client_properties={
+                str(name): str(value) for name, value in (opening.properties or {}).items()
+            },
+            mechanism=self.mechanism,
+            channel_max=channel_max,
+            frame_max=self._protocol.frame_max,
+            protocol="AMQP 1-0",
+        )
+
+    def _refusal_of(self, number: int, user: str, vhost: str) -> Failure | None:
+        """Count the connection; return why it cannot be."""
+        try:
+            self._tallies.enter(number, user, vhost)
+        except VirtualHostRefused as error:
+            return Failure(NOT_ALLOWED, str(error))
+        try:
+            self._access.check_vhost(user, vhost)
+        except VirtualHostRefused as error:
+            self._tallies.leave(number)
+            return Failure(NOT_ALLOWED, str(error))
+        return None
+
+    async def _expect(self, heading: Heading, *, answers: bool = False) -> None:
+        event = await self._next()
+        assert event is heading, "the decoder lets nothing else through"
+        if answers:
+            await self._stream.send_all(heading.value)
+
+    async def _say(self, said: Composite, *, is_sasl: bool = False) -> None:
+        await self._stream.send_all(frame_of(0, said, is_sasl=is_sasl))
+
+    async def _next(self) -> Event:
+        while not self._events:
+            self._events.extend(await self._read())  # type: ignore[arg-type]
+        event = self._events.popleft()
+        if isinstance(event, Failed):
+            log.warning(
+                "closed a client's connection before the login, because the client sent "
+                "something invalid",
+                extra={"connection": self._name, "reason": str(event.error)},
+            )
+            # What we speak, whatever the client wanted.
+            await self._stream.send_all(Heading.SASL.value)
+            raise HandshakeFailed
+        return event

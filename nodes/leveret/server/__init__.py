@@ -1,0 +1,1 @@
+"""Assembles a node from its parts, and starts, stops, backs up and restores it."""

@@ -1,0 +1,34 @@
+"""A pattern that suits its names badly is bounded for each, and refused for very many."""
+
+from __future__ import annotations
+
+import pytest
+
+from leveret.catalog import CatalogMachine
+from leveret.catalog import commands as c
+from leveret.catalog.model import Model, PasswordHash
+from leveret.management.operations import policies
+from leveret.management.operations.controls import ControlError
+
+NESTED = r"^(\w+[.]?)+-dlq$"
+
+
+def model_with(*names: str) -> Model:
+    machine = CatalogMachine()
+    commands = [c.Bootstrap("lab", 1, "guest", PasswordHash("scrypt", b"s", b"h"))]
+    commands += [c.RegisterNode(1, "n1", (), 1)]
+    commands += [c.DeclareQueue("/", name, True, False, False, b"", 1, 1, 0) for name in names]
+    for index, command in enumerate(commands, 1):
+        machine.apply(index, 1_000, c.encode(command), 0)
+    return machine.model
+
+
+def test_a_pattern_that_is_given_up_for_many_names_is_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(policies, "HARD_NAMES_MAX", 5)
+    hard = [f"shop.orders.created.v{number}.retry.later-dlqx" for number in range(6)]
+
+    policies._check_effort(model_with("orders-dlq", *hard[:2]), "/", NESTED)
+    with pytest.raises(ControlError, match=r"too long to match against names such as 'shop\."):
+        policies._check_effort(model_with("orders-dlq", *hard), "/", NESTED)

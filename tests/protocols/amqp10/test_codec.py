@@ -1,0 +1,230 @@
+"""AMQP 1.0's octets: what is written is read, however it is cut, and nothing else is."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from leveret.protocols.amqp10 import performatives as said
+from leveret.protocols.amqp10 import values
+from leveret.protocols.amqp10.codec import (
+    FRAME_MAX,
+    Decoder,
+    Event,
+    Failed,
+    Message,
+    Said,
+    frame_of,
+)
+from leveret.protocols.amqp10.errors import Failure
+from leveret.protocols.amqp10.states import Heading
+from leveret.protocols.amqp10.values import Array, Described, Symbol, ULong, decode, encode, end_of
+
+MESSAGE_MAX = 2_000
+
+texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=300)
+symbols = st.text(st.characters(max_codepoint=127), max_size=300).map(Symbol)
+
+
+def whole(kind: type, bits: int, *, is_signed: bool) -> st.SearchStrategy[Any]:
+    low, high = (-(1 << bits - 1), (1 << bits - 1) - 1) if is_signed else (0, (1 << bits) - 1)
+    return st.integers(low, high).map(kind)
+
+
+numbers = [
+    whole(values.UByte, 8, is_signed=False),
+    whole(values.UShort, 16, is_signed=False),
+    whole(values.UInt, 32, is_signed=False),
+    whole(values.ULong, 64, is_signed=False),
+    whole(values.Byte, 8, is_signed=True),
+    whole(values.Short, 16, is_signed=True),
+    whole(values.Int, 32, is_signed=True),
+    whole(int, 64, is_signed=True),
+    whole(values.Timestamp, 64, is_signed=True),
+]
+scalars = st.one_of(
+    st.none(),
+    st.booleans(),
+    *numbers,
+    st.floats(allow_nan=False),
+    st.floats(allow_nan=False, width=32).map(values.Float),
+    st.characters(exclude_categories=["Cs"]).map(values.Char),
+    st.binary(max_size=300),
+    texts,
+    symbols,
+    st.uuids(),
+    st.binary(min_size=8, max_size=8).map(lambda octets: values.Decimal(0x84, octets)),
+)
+arrays = st.one_of(*(st.lists(one, max_size=5).map(Array) for one in (*numbers, texts, symbols)))
+anything = st.recursive(
+    scalars | arrays,
+    lambda inner: st.one_of(
+        st.lists(inner, max_size=5),
+        st.dictionaries(texts | symbols, inner, max_size=5),
+        st.builds(Described, whole(ULong, 64, is_signed=False) | symbols, inner),
+    ),
+    max_leaves=20,
+)
+
+
+def typed(value: Any) -> Any:
+    """A value with its types, which equality does not see."""
+    if isinstance(value, Described):
+        return Described, typed(value.descriptor), typed(value.value)
+    if isinstance(value, list):
+        return type(value), [typed(one) for one in value]
+    if isinstance(value, dict):
+        return dict, [(typed(name), typed(one)) for name, one in value.items()]
+    return type(value), value
+
+
+@settings(max_examples=200)
+@given(anything)
+def test_values_come_back_with_their_types(value: object) -> None:
+    octets = encode(value)
+
+    assert (typed(value), len(octets)) == (typed(decode(octets)[0]), decode(octets)[1])
+    assert len(octets) == end_of(octets, 0)
+
+
+@settings(max_examples=300)
+@given(
+    st.binary(max_size=60)
+    | anything.map(encode).flatmap(
+        lambda octets: st.integers(0, len(octets)).map(lambda at: octets[:at] + octets[at + 1 :])
+    )
+)
+def test_broken_values_are_refused_and_nothing_else_is_raised(octets: bytes) -> None:
+    for look in (decode, end_of):
+        with suppress(Failure):
+            look(octets, 0)
+
+
+@pytest.mark.parametrize(
+    "octets",
+    [
+        b"\xc0\x02\x01" * 100 + b"\x45",
+        b"\0" * 5_000,
+        b"\xf0\0\0\0\x05\xff\xff\xff\xff\x40",
+        b"\xd0\x7f\xff\xff\xff\x7f\xff\xff\xff",
+        b"\xc1\x02\x01\x40",
+    ],
+    ids=["nested", "described", "array of nothing", "too long", "half a pair"],
+)
+def test_octets_that_mean_very_much_are_refused(octets: bytes) -> None:
+    with pytest.raises(Failure):
+        decode(octets)
+
+
+def begun() -> Decoder:
+    """A decoder whose client is connected."""
+    made = Decoder(MESSAGE_MAX)
+    login = frame_of(0, said.SaslInit("ANONYMOUS"), is_sasl=True)
+    events = made.receive(Heading.SASL.value + login + Heading.AMQP.value)
+    assert 3 == len(events)
+    made.receive(frame_of(0, said.Open("test")))
+    return made
+
+
+transfers = st.builds(
+    lambda handle, parts: (handle, parts),
+    st.integers(0, 3),
+    st.lists(st.binary(max_size=100), min_size=1, max_size=4),
+)
+
+
+@settings(max_examples=100)
+@given(st.lists(transfers, max_size=5), st.data())
+def test_messages_are_whole_however_they_are_cut(
+    sent: list[tuple[int, list[bytes]]], data: st.DataObject
+) -> None:
+    octets = b""
+    for number, (handle, parts) in enumerate(sent):
+        for at, part in enumerate(parts, 1):
+            first = {"delivery_id": number, "delivery_tag": b"t"} if at == 1 else {}
+            octets += frame_of(0, said.Transfer(handle, more=at < len(parts), **first), part)
+    cuts = sorted(data.draw(st.lists(st.integers(0, len(octets)), max_size=6)))
+    made, heard = begun(), []
+
+    for start, end in zip([0, *cuts], [*cuts, len(octets)], strict=True):
+        heard += made.receive(octets[start:end])
+
+    found = [
+        (one.first.delivery_id, one.first.handle, one.payload)
+        for one in heard
+        if isinstance(one, Message) and one.payload is not None
+    ]
+    assert [(n, handle, b"".join(parts)) for n, (handle, parts) in enumerate(sent)] == found
+    assert 0 == made.unfinished_bytes
+
+
+def test_messages_of_several_links_may_be_mixed_and_given_up() -> None:
+    made = begun()
+    frames = [
+        frame_of(0, said.Transfer(1, 1, b"1", more=True), b"a"),
+        frame_of(0, said.Transfer(2, 2, b"2", more=True), b"b"),
+        frame_of(0, said.Transfer(1), b"c"),
+        frame_of(0, said.Transfer(2, aborted=True), b"d"),
+        frame_of(0, said.Transfer(3, 3, b"3", more=True), b"e"),
+        frame_of(0, said.Detach(3)),
+    ]
+
+    heard = made.receive(b"".join(frames))
+
+    whole = [one for one in heard if isinstance(one, Message) and one.payload is not None]
+    assert [(b"ac", False), (b"", True)] == [(one.payload, one.is_aborted) for one in whole]
+    assert 0 == made.unfinished_bytes
+
+
+def test_of_a_message_that_is_too_large_nothing_is_kept() -> None:
+    made = begun()
+    part = frame_of(0, said.Transfer(0, 0, b"0", more=True), b"x" * 1_500)
+
+    made.receive(part + part)
+    kept = made.unfinished_bytes
+    (last,) = made.receive(frame_of(0, said.Transfer(0), b"x"))
+
+    assert kept == last.first.size_bytes
+    assert isinstance(last, Message)
+    assert last.is_too_large
+
+
+@settings(max_examples=300)
+@given(
+    st.booleans(),
+    st.lists(
+        st.binary(max_size=30)
+        | st.sampled_from([one.value for one in Heading])
+        | anything.map(lambda value: b"\0\0\xff\xff\2\0\0\0" + encode(value)),
+        max_size=5,
+    ),
+)
+def test_any_octets_give_events_or_one_failure(is_begun: bool, chunks: list[bytes]) -> None:
+    made = begun() if is_begun else Decoder(MESSAGE_MAX)
+
+    heard: list[Event] = [one for chunk in chunks for one in made.receive(chunk)]
+
+    assert not any(isinstance(one, Failed) for one in heard[:-1])
+
+
+@settings(max_examples=200)
+@given(st.sampled_from(range(0x10, 0x45)), st.lists(scalars | arrays, max_size=14))
+def test_performatives_of_any_fields_are_read_or_refused(code: int, fields: list[object]) -> None:
+    octets = encode(Described(ULong(code), fields))
+    frame = (len(octets) + 8).to_bytes(4, "big") + b"\2\0\0\0" + octets
+
+    (event,) = begun().receive(frame)
+
+    if isinstance(event, Said):
+        assert frame_of(0, event.what)
+
+
+def test_a_frame_that_is_too_large_is_refused_at_its_first_octets() -> None:
+    (event,) = begun().receive((FRAME_MAX + 1).to_bytes(4, "big"))
+
+    assert isinstance(event, Failed)
+    assert "amqp:connection:framing-error" == event.error.condition

@@ -1,0 +1,101 @@
+"""Topics, topic filters, and routing keys."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from leveret.protocols.mqtt.reasons import MqttError, Reason
+from leveret.protocols.mqtt.topics import (
+    Filter,
+    TopicTree,
+    key_of_topic,
+    matches,
+    parse_filter,
+    topic_of_key,
+)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "topic", "expected"),
+    [  # MQTT 5.0, 4.7.1 and 4.7.2
+        ("sport/tennis/player1/#", "sport/tennis/player1", True),
+        ("sport/tennis/player1/#", "sport/tennis/player1/score/wimbledon", True),
+        ("sport/tennis/player1/#", "sport/tennis", False),
+        ("#", "a/b", True),
+        ("sport/+", "sport", False),
+        ("sport/+", "sport/", True),
+        ("sport/+", "sport/a/b", False),
+        ("+/+", "/finance", True),
+        ("/+", "/finance", True),
+        ("+", "/finance", False),
+        ("#", "$SYS/x", False),
+        ("+/monitor", "$SYS/monitor", False),
+        ("$SYS/#", "$SYS/x", True),
+        ("ACCOUNTS", "Accounts", False),
+        ("a.b/#", "a/b/c", True),  # a dot is the same as a slash
+    ],
+)
+def test_a_filter_takes_the_topics_that_the_standard_says(
+    pattern: str, topic: str, expected: bool
+) -> None:
+    tree = TopicTree()
+    for one in (topic, "other", "sport/tennis/player2"):
+        tree.add(key_of_topic(one))
+
+    assert expected is matches(pattern, topic)
+    assert expected is (key_of_topic(topic) in tree.taken_by(pattern))
+
+
+LEVEL = st.sampled_from(["", "a", "b", "$a"])
+
+
+@given(
+    st.lists(st.lists(LEVEL, min_size=1, max_size=4).map("/".join).filter(bool), max_size=8),
+    st.lists(st.sampled_from(["", "a", "b", "$a", "+"]), min_size=1, max_size=4).map("/".join),
+    st.booleans(),
+)
+def test_a_tree_finds_the_topics_that_a_filter_takes(
+    topics: list[str], pattern: str, has_rest: bool
+) -> None:
+    pattern += "/#" if has_rest else ""
+    tree = TopicTree()
+    for topic in [*topics, "gone/a", "a/gone"]:
+        tree.add(key_of_topic(topic))
+    for topic in ("gone/a", "a/gone", "never/there"):
+        tree.discard(key_of_topic(topic))
+
+    expected = {key_of_topic(topic) for topic in topics if matches(pattern, topic)}
+    assert expected == set(tree.taken_by(pattern))
+    for topic in topics:
+        tree.discard(key_of_topic(topic))
+    assert not tree.below
+
+
+@pytest.mark.parametrize(
+    "topic_filter", ["", "a/#/b", "a#", "a/b+", "++", "#/", "$share/g", "$share//a", "$share/+/a"]
+)
+def test_what_is_no_filter_is_refused(topic_filter: str) -> None:
+    with pytest.raises(MqttError) as refused:
+        parse_filter(topic_filter)
+
+    assert Reason.TOPIC_FILTER_INVALID == refused.value.reason
+
+
+def test_a_shared_subscription_names_its_group() -> None:
+    assert Filter("g", "a/+") == parse_filter("$share/g/a/+")
+    assert "a.*" == parse_filter("$share/g/a/+").binding_key
+
+
+@pytest.mark.parametrize("topic", ["", "a/+", "#", "é" * 128])
+def test_what_nobody_can_publish_to_is_refused(topic: str) -> None:
+    with pytest.raises(MqttError) as refused:
+        key_of_topic(topic)
+
+    assert Reason.TOPIC_NAME_INVALID == refused.value.reason
+
+
+@given(st.text(st.sampled_from("ab/* é"), min_size=1, max_size=30))
+def test_a_topic_comes_back_from_its_routing_key(topic: str) -> None:
+    assert topic == topic_of_key(key_of_topic(topic))

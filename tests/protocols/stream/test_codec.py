@@ -1,0 +1,201 @@
+"""The decoder gives the same frames however the bytes arrive, and survives any input."""
+
+from __future__ import annotations
+
+import zlib
+from itertools import pairwise
+from random import Random
+from typing import get_args, get_origin
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from leveret.broker.queues.replicated.chunks import entries_in
+from leveret.protocols.stream import codec, frames
+from leveret.protocols.stream.codec import Decoder
+from leveret.protocols.stream.frames import Code, OffsetSpec, Publish, Refused, Start
+from tests.support.stream_client import batch, encode, entry, publish_frame
+
+QUICK = settings(max_examples=80, derandomize=True, deadline=None)
+IS_COMPILED = pytest.mark.skipif(codec.take_entries is None, reason="the module is not compiled")
+OPEN = encode(frames.Open(1, "/"))
+TEXTS = st.text(max_size=8)
+NUMBERS = {
+    frames.U8: st.integers(0, 255),
+    frames.U16: st.integers(0, 2**16 - 1),
+    frames.I16: st.integers(-(2**15), 2**15 - 1),
+    frames.U32: st.integers(0, 2**32 - 1),
+    frames.U64: st.integers(0, 2**64 - 1),
+}
+SPECS = (
+    st.builds(OffsetSpec, st.sampled_from(list(Start)[:4]), st.just(0))
+    | st.builds(OffsetSpec, st.just(Start.OFFSET), NUMBERS[frames.U64])
+    | st.builds(OffsetSpec, st.just(Start.TIMESTAMP), st.integers(-(2**63), 2**63 - 1))
+)
+
+
+def values_of(kind):
+    plain = {**NUMBERS, str: TEXTS, bytes: st.binary(max_size=8), OffsetSpec: SPECS}
+    if kind in plain:
+        return plain[kind]
+    parts = [values_of(part) for part in get_args(kind)]
+    if get_origin(kind) is tuple:
+        return st.tuples(*parts)
+    return (st.dictionaries if get_origin(kind) is dict else st.lists)(*parts, max_size=3)
+
+
+FRAMES = st.one_of(
+    st.builds(kind, *map(values_of, codec.field_types(kind)))
+    for kind in dict.fromkeys(frames.FRAMES.values())
+    if kind is not Publish
+)
+BODIES = st.binary(max_size=40)
+ENTRIES = BODIES.map(lambda body: (entry(body), 1)) | st.builds(
+    lambda bodies, compression: (batch(bodies, compression), len(bodies)),
+    st.lists(BODIES, min_size=1, max_size=4),
+    st.integers(0, 4),
+)
+ITEMS = st.lists(st.tuples(NUMBERS[frames.U64], ENTRIES, st.none() | TEXTS), max_size=6)
+CUTS = st.lists(st.integers(0, 600), max_size=6)
+
+
+def opened(message_size_max: int = 1 << 20) -> Decoder:
+    decoder = Decoder(message_size_max)
+    decoder.receive(OPEN)
+    return decoder
+
+
+def decoded(data: bytes, cuts=()) -> list:
+    decoder = opened()
+    bounds = pairwise([0, *sorted(cuts), len(data) + 600])
+    return [frame for start, stop in bounds for frame in decoder.receive(data[start:stop])]
+
+
+def published(items, *, has_values: bool) -> bytes:
+    values = [value for _, _, value in items] if has_values else None
+    return publish_frame(3, [one[0] for one in items], [one[1][0] for one in items], values)
+
+
+@QUICK
+@given(st.lists(FRAMES, max_size=5), CUTS)
+def test_frames_are_read_as_they_were_written_wherever_they_are_cut(sent, cuts) -> None:
+    assert sent == decoded(b"".join(map(encode, sent)), cuts)
+
+
+@QUICK
+@given(ITEMS, st.booleans(), CUTS)
+def test_published_entries_stay_as_they_came(items, has_values: bool, cuts) -> None:
+    (frame,) = decoded(published(items, has_values=has_values), cuts)
+
+    assert b"".join(codec.u64(one[0]) for one in items) == frame.ids
+    assert b"".join(one[1][0] for one in items) == frame.entries
+    assert sum(one[1][1] for one in items) == frame.messages
+    assert [one[2] for one in items if has_values] == frame.values
+
+
+@QUICK
+@given(
+    FRAMES.map(encode) | st.builds(published, ITEMS, has_values=st.booleans()),
+    st.integers(0, 200),
+    st.integers(0, 3),
+    st.binary(max_size=3),
+    st.booleans(),
+)
+def test_a_damaged_frame_is_refused_or_consistent(data, at, removed, added, fits: bool) -> None:
+    at %= len(data)
+    data = data[:at] + added + data[at + removed :]
+    if fits:
+        data = entry(data[4:])
+
+    found = decoded(data + codec.HEARTBEAT)
+
+    assert not any(isinstance(frame, Refused) for frame in found[:-1])
+    for frame in found:
+        if isinstance(frame, Publish):
+            inside = list(entries_in(frame.entries))
+            assert len(frame.ids) == len(inside) * codec.ID_BYTES
+            assert frame.messages == sum(count for _, _, count in inside)
+            assert len(frame.entries) == (inside[-1][1] if inside else 0)
+
+
+@IS_COMPILED
+@settings(QUICK, max_examples=300)
+@given(ITEMS, st.integers(0, 200), st.binary(max_size=2), st.integers(0, 2), st.integers(0, 50))
+def test_the_compiled_loop_agrees_with_python(items, at, added, removed, size_max) -> None:
+    data = published(items, has_values=False)[4:]
+    at = 5 + at % (len(data) - 4)  # in the count or the entries
+    data = entry(data[:at] + added + data[at + removed :])
+
+    def outcome() -> list:
+        return [getattr(one, "code", one) for one in opened(size_max).receive(data)]
+
+    compiled = outcome()
+    with patch.object(codec, "take_entries", None):
+        assert outcome() == compiled
+
+
+@IS_COMPILED
+def test_the_compiled_loop_takes_valid_frames_and_stays_within_its_bounds() -> None:
+    entries = [entry(b""), batch([b"a", b"b"]), entry(b"abc")]
+    data = publish_frame(0, range(3), entries)
+    ids, end = b"".join(map(codec.u64, range(3))), len(data)
+
+    assert (ids, b"".join(entries), 4) == codec.take_entries(data, 13, end, 3, 3, 99)
+    wrong = [(-1, end, 3), (13, end + 1, 3), (end, 13, 0), (13, end, -1), (13, end, 1 << 61)]
+    for bounds in wrong + [(13, cut, 3) for cut in range(end)]:
+        assert codec.take_entries(data, *bounds, 3, 99) is None
+
+
+def test_the_checksum_is_crc_32_at_every_length() -> None:
+    data = Random(1).randbytes(70_000)
+
+    for size in (*range(300), len(data)):
+        assert zlib.crc32(data[:size]) == codec.checksum([data[:size]])
+        assert zlib.crc32(data) == codec.checksum([data[:size], data[size:]])
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        codec.frame(99),
+        codec.frame(frames.Heartbeat.KEY, version=2),
+        entry(b""),
+        codec.frame(frames.Delete.KEY, codec.u32(1), b"\0\x05abc"),
+        codec.frame(frames.Delete.KEY, codec.u32(1), b"\0\x01\xff"),
+        codec.frame(frames.Metadata.KEY, codec.u32(1), codec.u32(2**31)),
+        codec.frame(Publish.KEY, b"\0", codec.u32(2**32 - 1)),
+        publish_frame(0, [1], [entry(b"abc")[:-1]]),
+        publish_frame(0, [1], [entry(b"abc") + b"d"]),
+        publish_frame(0, [1], [batch([b"abc"])[:-1]]),
+    ],
+)
+def test_nothing_is_read_after_a_malformed_frame(data: bytes) -> None:
+    (error,) = decoded(data + codec.HEARTBEAT, [len(data)])
+
+    assert Code.UNKNOWN_FRAME == error.code
+
+
+def test_a_large_frame_is_refused_by_its_first_bytes_and_the_limit_is_low_before_open() -> None:
+    size = codec.u32(codec.LOGIN_FRAME_BYTES_MAX + 1)
+
+    assert Code.FRAME_TOO_LARGE == Decoder(100).receive(size)[0].code
+    assert [] == opened().receive(size)
+    assert Code.FRAME_TOO_LARGE == opened().receive(codec.u32(codec.FRAME_BYTES_MAX + 1))[0].code
+
+
+def test_entries_beyond_a_limit_are_set_apart() -> None:
+    bomb = batch([b"x"], 1)[:3] + codec.u32(1 << 30) + batch([b"x"], 1)[7:]
+    entries = [entry(bytes(11)), batch([]), bomb, entry(bytes(10))]
+
+    (frame,) = opened(10).receive(publish_frame(0, range(4), entries))
+
+    assert b"".join(map(codec.u64, range(3))) == frame.invalid
+    assert (entries[3], 1) == (frame.entries, frame.messages)
+
+
+def test_a_subscription_may_lack_its_properties() -> None:
+    whole = frames.Subscribe(1, 2, "s", OffsetSpec(Start.NEXT), 10, {})
+
+    assert [whole] == decoded(entry(encode(whole)[4:-4]))

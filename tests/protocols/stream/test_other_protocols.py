@@ -1,0 +1,167 @@
+"""The stream protocol and AMQP 0-9-1 read each other's messages, at the same offsets."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from leveret.amqp.delivery import Record
+from leveret.amqp.properties import Properties
+from leveret.broker.queues.leader.unpacking import Batch, Unreadable
+from leveret.client import connect
+from leveret.protocols.amqp10.messages import section, sections
+from leveret.protocols.amqp10.values import Symbol, decode
+from leveret.protocols.stream import frames
+from leveret.protocols.stream.frames import OffsetSpec, Start
+from leveret.protocols.stream.messages import record_of
+from leveret.testing import Cluster
+from tests.protocols.stream.talk import join, leader_of, send, with_stream
+from tests.support.stream_client import Delivered, StreamClient, batch, entry
+
+ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x72, 0x73, 0x74, 0x75, 0x77
+
+
+def parts_of(message: bytes) -> dict:
+    return {code: decode(message, start)[0] for code, _, start, _ in sections(message)}
+
+
+async def consumed(url: str, offset: object = "first", **options) -> list:
+    found = []
+    async with connect(url) as connection, connection.channel() as channel:
+        async with channel.consume("s", offset=offset, **options) as messages:
+            with trio.move_on_after(2):
+                async for message in messages:
+                    found.append(message)
+                    await message.ack()
+    return found
+
+
+async def publish(url: str, *bodies: bytes, **properties) -> None:
+    async with connect(url) as connection, connection.channel() as channel:
+        for body in bodies:
+            await channel.publish(body, "s", properties=Properties(**properties))
+
+
+async def test_both_protocols_see_one_stream_in_one_order(
+    autojump_clock: MockClock, three: Cluster
+) -> None:
+    client = await with_stream(three)
+    await send(client, b"0", b"1")
+    await publish(three.url, b"2", b"3")
+    unreadable = batch([b"8", b"9"], 4)
+    await client.publish(0, [1, 2, 3], [batch([b"4", b"5"]), batch([b"6", b"7"], 1), unreadable])
+    await publish(three.url, b"10")
+
+    for url in three.urls:
+        found = await consumed(url, prefetch=3)
+        assert [(n, b"%d" % n) for n in (*range(8), 10)] == [(m.offset, m.body) for m in found]
+    assert [7, 10] == [message.offset for message in await consumed(three.url, 7)]
+    reader = await join(three, 3)
+    await reader.subscribe(0, "s")
+    bodies = await reader.bodies(9)
+    assert [b"2", b"3", b"10"] == [parts_of(bodies[place])[DATA] for place in (2, 3, 8)]
+
+
+async def test_a_subscription_starts_among_single_messages(
+    autojump_clock: MockClock, client: StreamClient, one: Cluster
+):
+    await publish(one.url, b"old")
+    await trio.sleep(2)
+    await publish(one.url, b"a", b"b", message_id="m", headers={"colour": "red"})
+    await client.subscribe(0, "s")
+    old, new = await client.hear(Delivered), await client.hear(Delivered)
+
+    await client.subscribe(1, "s", OffsetSpec(Start.TIMESTAMP, old.stamp_ms + 1_000))
+    await client.subscribe(2, "s", OffsetSpec(Start.LAST))
+
+    assert [1, 1, 2] == [new.offset] + [(await client.hear(Delivered)).offset for _ in range(2)]
+    parts = parts_of(new.bodies[0])
+    assert (["m"], {"colour": "red"}) == (parts[PROPERTIES], parts[APPLICATION])
+    assert "s" == parts[ANNOTATIONS]["x-routing-key"]
+
+
+async def test_filter_values_count_in_both_directions(
+    autojump_clock: MockClock, client: StreamClient, one: Cluster
+) -> None:
+    await client.do(frames.DeclarePublisher, 1, "named", "s")
+    await client.publish(1, [1], [entry(b"first")], ["blue"])
+    entries = [entry(b"duplicate"), entry(b"a"), batch([b"b", b"c"]), entry(b"d")]
+    await client.publish(1, range(1, 5), entries, ["red", "blue", "red", None])
+    await publish(one.url, b"e", headers={"x-stream-filter-value": "green"})
+
+    found = await consumed(one.url, arguments={"x-stream-filter": "red"})
+    await client.subscribe(0, "s", properties={"filter.0": "green"})
+
+    assert [b"b", b"c"] == [message.body for message in found]
+    assert 5 == (await client.hear(Delivered)).offset
+
+
+async def test_a_subscription_counts_as_a_consumer_also_under_a_new_leader(
+    autojump_clock: MockClock, three: Cluster
+) -> None:
+    client = await with_stream(three)
+    leader = await leader_of(three, client)
+    other = leader % 3 + 1
+    reader = await join(three, other)
+    await reader.subscribe(0, "s")
+    await three.kill(leader)
+    await trio.sleep(5)
+
+    async with connect(three.urls[other - 1]) as connection, connection.channel() as channel:
+        assert 1 == (await channel.declare_queue("s", passive=True)).consumer_count
+        await reader.do(frames.Unsubscribe, 0)
+        await trio.sleep(1)
+        assert 0 == (await channel.declare_queue("s", passive=True)).consumer_count
+
+
+def test_sections_become_properties_and_headers() -> None:
+    message = (
+        section(ANNOTATIONS, {Symbol("x-trace"): "t", Symbol("other"): 1})
+        + section(PROPERTIES, [7, None, None, None, "answers", None, Symbol("text/plain")])
+        + section(APPLICATION, {"colour": "red"})
+        + section(DATA, b"hare")
+    )
+
+    record = Record(record_of("s", message, "eu"))
+
+    found = Properties.decode(record.header)
+    assert (b"hare", "", "s") == (record.body, record.exchange, record.routing_key)
+    assert ("7", "answers", "text/plain") == (found.message_id, found.reply_to, found.content_type)
+    assert {"x-trace": "t", "colour": "red", "x-stream-filter-value": "eu"}.items() <= (
+        found.headers.items()
+    )
+
+
+@pytest.mark.parametrize(
+    ("message", "body"),
+    [
+        (b"", b""),
+        (b"plain", b"plain"),
+        (b"\0\x53\x75\xa0\x09cut", b"\0\x53\x75\xa0\x09cut"),
+        (section(PROPERTIES, ["m"]), b""),
+        (section(VALUE, "text"), section(VALUE, "text")),
+    ],
+)
+def test_any_bytes_make_a_message(message: bytes, body: bytes) -> None:
+    assert body == Record(record_of("s", message, None)).body
+
+
+def unpack_batch(entry: memoryview) -> list[bytes]:
+    reader, messages = Batch(entry), []
+    with suppress(Unreadable):
+        while True:
+            if (message := reader.step(entry)) is not None:
+                messages.append(message)
+    return messages
+
+
+def test_a_batch_is_unpacked_only_as_far_as_it_is_sound() -> None:
+    zipped = batch([b"a", bytes(100_000)], 1)
+    understated = zipped[:3] + (20).to_bytes(4) + zipped[7:]
+
+    assert [b"a"] == unpack_batch(memoryview(understated))
+    assert [b"a"] == unpack_batch(memoryview(batch([b"a", b"bc"])[:-1]))
+    assert [] == unpack_batch(memoryview(zipped[:11] + b"no gzip"))
