@@ -270,7 +270,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a publish is confirmed when it is submitted",
         Edit(
             _INTAKE + "_submit_runs",
-            "self._log.submit(command, stored, is_hasty=is_hasty, is_early=is_early)",
+            "self._log.submit(command, stored, durability)",
             "self._log.submit(command, lambda _: None)\nself._stored(runs, None)",
         ),
         kinds=("kill-leader", "kill-two", "outage", "isolate"),

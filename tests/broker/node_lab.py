@@ -36,6 +36,7 @@ from leveret.broker.routing.router import Routers
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import AnyCommand, Bootstrap, RegisterNode
 from leveret.catalog.model import PasswordHash, Queue
+from leveret.consensus import Durability
 from leveret.protocols.amqp10.filters import compile_selector
 from leveret.protocols.stream.messages import record_of
 from leveret.server.environment import REAL
@@ -71,10 +72,8 @@ class Group:
         self,
         command: bytes,
         done: Callable[[object], None],
+        durability: Durability = Durability.SYNCED,
         *,
-        is_urgent: bool = True,
-        is_hasty: bool = False,
-        is_early: bool = False,
         needs: int = 1,
     ) -> None:
         self._pending.append((command, done))

@@ -124,7 +124,7 @@ class Node:
     def term(self) -> int:
         return self.view[0]
 
-    def submit(self, command: bytes, done: Callable[[object], None], **_: bool) -> None:
+    def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.outbox.append((command, done))
 
     def state(self, uid: int) -> QueueState | None:

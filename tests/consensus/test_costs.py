@@ -7,6 +7,7 @@ from collections import Counter
 import trio
 import trio.testing
 
+from leveret.consensus import Durability
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import ALL, ONE, World, until, world
 
@@ -162,6 +163,6 @@ async def test_submitted_waits_for_what_has_been_submitted_alone(
         node.group.submitted(lambda: passed.append("nothing"))
         assert ["nothing"] == passed
 
-        node.group.submit(b"late", lambda _: passed.append("late"), is_urgent=False)
+        node.group.submit(b"late", lambda _: passed.append("late"), Durability.SYNCED_DEFERRED)
         node.group.submitted(lambda: passed.append("written"))
         await until(lambda: passed == ["nothing", "late", "written"])

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from chaos.simulation.mutations import mutated
-from leveret.consensus import Formats, GroupConfig, MachineFailed, ReplicasConfig
+from leveret.consensus import Durability, Formats, GroupConfig, MachineFailed, ReplicasConfig
 from leveret.consensus.entries import decode_entry
 from leveret.consensus.errors import BadSnapshot
 from leveret.storage import NewerFormat
@@ -397,7 +397,7 @@ async def test_what_waits_for_company_is_in_the_log_before_another_one_leads(
         leader = await it.leader()
         work = Submitter()
         work.submit(leader, 50)
-        leader.group.submit(b"nobody waits for it", lambda _: None, is_urgent=False)
+        leader.group.submit(b"nobody waits for it", lambda _: None, Durability.SYNCED_DEFERRED)
         assert leader.group.transfer(TWO if leader.node == ONE else ONE)
         await until(lambda: not leader.group.is_leader)
         successor = await it.leader()

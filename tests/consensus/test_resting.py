@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from leveret.consensus import Group
+from leveret.consensus import Durability, Group
 from leveret.consensus.messages import FetchState, VoteRequest, to_wire
 from leveret.consensus.snapshots.installs import LEND_S
 from leveret.transport import NodeId
@@ -64,7 +64,7 @@ async def test_what_is_not_urgent_goes_from_a_group_that_rests(
     async with world() as it:
         await rest(it)
 
-        it[TWO].group.submit(b"late", lambda _: None, is_urgent=False)
+        it[TWO].group.submit(b"late", lambda _: None, Durability.SYNCED_DEFERRED)
 
         await until(lambda: all(it[node].book.lines == [b"late"] for node in ALL), within_s=1)
 

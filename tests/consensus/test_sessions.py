@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.consensus import BadEntry, BadSnapshot
+from leveret.consensus import BadEntry, BadSnapshot, Durability
 from leveret.consensus.entries import Batch, decode_entry, encode_commands, encode_entry
 from leveret.consensus.entries import split_commands as split
 from leveret.consensus.state.sessions import (
@@ -204,14 +204,14 @@ def test_a_leader_gathers_batches_while_entries_are_under_way() -> None:
 
 def test_a_command_that_is_not_urgent_waits_for_company() -> None:
     outbox = Outbox(ONE, 1)
-    outbox.add(b"lazy", lambda _: None, is_urgent=False)
+    outbox.add(b"lazy", lambda _: None, Durability.SYNCED_DEFERRED)
     assert [] == outbox.to_send(0.0)
 
     outbox.add(b"urgent", lambda _: None)
     assert [2] == [sent.commands for sent in outbox.to_send(0.0)]
     outbox.applied(1, 0.0)
 
-    outbox.add(b"lazy", lambda _: None, is_urgent=False)
+    outbox.add(b"lazy", lambda _: None, Durability.SYNCED_DEFERRED)
     assert [] == outbox.to_send(0.0)
     outbox.tick(0.0, stall_s=1.0)
     assert [1] == [sent.commands for sent in outbox.to_send(0.0)]

@@ -9,11 +9,13 @@ snapshots   how they are kept, fetched by a member that lags behind the log, and
 state       what a group computes from its log, exactly once a command
 raft        the engine over PySyncObj's core, and the guard that makes it safe
 
-Beside them is what all of them know: `membership`, `entries`, `messages`, `formats`.
+Beside them is what all of them know: `membership`, `entries`, `messages`, `formats`,
+`durability`.
 `docs/internals/consensus.md` names all files.
 """
 
 from leveret.consensus.config import EngineConfig, GroupConfig, ReplicasConfig
+from leveret.consensus.durability import Durability
 from leveret.consensus.errors import (
     BadEntry,
     BadMessage,
@@ -41,6 +43,7 @@ __all__ = [
     "BadSnapshot",
     "Configuration",
     "ConsensusError",
+    "Durability",
     "EngineConfig",
     "Formats",
     "Group",

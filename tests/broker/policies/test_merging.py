@@ -136,4 +136,4 @@ def test_the_nearest_word_on_durability_counts(
         durability=setting,
     )
 
-    assert waits is features.waits_for_sync
+    assert waits is features.durability.waits_for_sync

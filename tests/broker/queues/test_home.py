@@ -11,6 +11,7 @@ from leveret.broker.queues.protocol import Apply
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import Effect, Enqueued, Settled
 from leveret.broker.queues.seams import UNREACHABLE
+from leveret.consensus import Durability
 
 
 def test_the_home_applies_at_once_and_tells_reply_then_effects() -> None:
@@ -134,7 +135,7 @@ def test_what_is_submitted_while_the_home_has_no_link_waits_for_it() -> None:
     home, replies = Home(is_up=False), list[object]()
     assert home.log.leader is None
     home.log.submit(b"one", replies.append)
-    home.log.submit(b"two", replies.append, is_urgent=False)
+    home.log.submit(b"two", replies.append, Durability.SYNCED_DEFERRED)
     assert (home.sent, replies) == ([], [])
 
     home.link(is_up=True)
@@ -151,7 +152,7 @@ def test_what_went_over_a_link_that_broke_is_in_doubt_until_it_is_known_whether_
 ) -> None:
     home, replies = Home(), list[object]()
     home.log.submit(b"publish", replies.append)
-    home.log.submit(b"settle", lambda _: None, is_urgent=False)
+    home.log.submit(b"settle", lambda _: None, Durability.SYNCED_DEFERRED)
     for _ in range(2):  # the question may be lost likewise
         home.link(is_up=False)
         home.sent.clear()

@@ -53,7 +53,7 @@ class Log:
 
     is_durable = True
 
-    def submit(self, command: bytes, done: Callable[[object], None], **_: bool) -> None:
+    def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         done(machine.OK)
 
 

@@ -97,7 +97,7 @@ class Lab(Alone):
 
     # Of the log and the node
 
-    def submit(self, command: bytes, done: Callable[[object], None], **_: bool) -> None:
+    def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.pending.append(command)
 
     def exchange(self, vhost: str, name: str) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
+from leveret.consensus.durability import Durability
 from leveret.consensus.entries import unseal
 from leveret.consensus.group.member import Member
 from leveret.consensus.group.status import GroupStatus, PeerStatus
@@ -30,7 +31,6 @@ from leveret.consensus.messages import (
     Message,
     StatePart,
 )
-from leveret.consensus.raft import early
 from leveret.consensus.raft.vouching import Vouching
 from leveret.consensus.snapshots.retention import STEP_BYTES
 from leveret.consensus.state.sessions import Done
@@ -127,32 +127,21 @@ class Group(Actor[GroupMessage]):
         self,
         command: bytes,
         done: Done,
+        durability: Durability = Durability.SYNCED,
         *,
-        is_urgent: bool = True,
-        is_hasty: bool = False,
-        is_early: bool = False,
         needs: int = 1,
     ) -> None:
         """Have the machine of every member apply `command`, once and in order of submission.
 
-        is_urgent: False if nobody waits for it: it goes with the next urgent one or, alone, at
-            the next tick, which saves it an entry and a sync of its own.
-        is_hasty: on a node without others it does not wait for company while the disk syncs, for
-            somebody is to hear of it before the disk has it.
-        is_early: in a cluster, members may apply it as soon as a majority has it in memory. Then
-            it can be lost after `done`, if these members crash at the same time.
         done: called on the loop with this node's reply once this node has applied it; must not
             raise. Never called if the process ends first, which tells nothing of the command.
+        durability: what the command waits for before it is applied.
         command: not empty, and no larger than `COMMAND_BYTES_MAX`.
         needs: the format that it takes, should it be later than the agreed one.
         """
         assert 0 < len(command) <= COMMAND_BYTES_MAX, "empty, or too large for a message"
-        agreed = self.member.formats.agreed()
-        is_early &= agreed >= early.FORMAT
-        needs = max(needs, agreed)
-        self.member.outbox.add(command, done, is_urgent=is_urgent, is_early=is_early, needs=needs)
-        self.member.is_hasty |= is_hasty
-        (self.wake if is_urgent else self.rouse)()
+        self.member.outbox.add(command, done, durability, max(needs, self.member.formats.agreed()))
+        (self.rouse if durability.waits_for_batch else self.wake)()
 
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` once this node has applied all that was committed before now.

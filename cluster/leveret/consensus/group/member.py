@@ -121,8 +121,6 @@ class Member:
         self.config = config or GroupConfig()
         self.formats = formats or Formats()
         self._waits_at_gate = False
-        self.is_hasty = False
-        """Something that was submitted is."""
         self.must_look = True
         """Something has come that does not say what there is to do."""
         self.may_wait = True
@@ -317,10 +315,10 @@ class Member:
         if engine.is_role_new or self.visit is not None or self.applied.is_computed_again:
             self._note_role()
         if self.outbox.has_unsent:
-            if engine.is_alone and self.log.gate.is_closed and not self.is_hasty:
+            if engine.is_alone and self.log.gate.is_closed and self.outbox.waits_for_idle_disk:
                 self._wait_at_gate()
             else:
-                self.is_hasty = False
+                self.outbox.waits_for_idle_disk = True
                 self.must_look = not submissions.hand_in(engine, self._reached_leader())
         if submissions.intake.size_bytes and submissions.propose(engine, self.up):
             is_more = engine.advance()
@@ -362,8 +360,8 @@ class Member:
             self.log.gate.between(self._pass_gate)
 
     def _pass_gate(self) -> None:
-        self._waits_at_gate = False
-        self.must_look = self.is_hasty = True
+        self._waits_at_gate = self.outbox.waits_for_idle_disk = False
+        self.must_look = True
         self.wake()
 
     def _reached_leader(self) -> NodeId | None:

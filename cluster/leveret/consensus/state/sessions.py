@@ -18,6 +18,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
+from leveret.consensus.durability import Durability
 from leveret.consensus.entries import (
     BATCH_HEAD_SIZE,
     BATCHES_MAX,
@@ -27,6 +28,7 @@ from leveret.consensus.entries import (
     new_batch,
 )
 from leveret.consensus.errors import BadSnapshot
+from leveret.consensus.raft import early
 from leveret.transport import NodeId
 
 BATCH_BYTES_MAX = 1024 * 1024
@@ -200,6 +202,7 @@ class Outbox:
     pending_bytes: commands not yet applied, headers included.
     is_alone: whether no other node has a say: then a batch waits for one sync and nothing else, and
         while it does a second one would be no sooner.
+    waits_for_idle_disk: whether all commands that weren't sent yet wait for a running sync to end.
     """
 
     def __init__(self, node: NodeId, boot: int) -> None:
@@ -218,23 +221,23 @@ class Outbox:
         self._progress_s = 0.0
         self.pending_bytes = 0
         self.is_alone = False
+        self.waits_for_idle_disk = True
 
     def add(
         self,
         command: bytes,
         done: Done,
-        *,
-        is_urgent: bool = True,
-        is_early: bool = False,
+        durability: Durability = Durability.SYNCED,
         needs: int = 1,
     ) -> None:
         """Keep a command; it goes with the next batch, which one that is urgent calls for.
 
-        is_early: it doesn't have to wait for the disk.
         needs: the format that it takes, and from now on all that follows, as formats never go back.
         """
         self._needs = max(self._needs, needs)
-        self._is_urgent |= is_urgent
+        self._is_urgent |= not durability.waits_for_batch
+        self.waits_for_idle_disk &= durability.waits_for_idle_disk
+        is_early = not durability.waits_for_sync and needs >= early.FORMAT
         self._open.append((command, done, is_early))
         size = len(command) + COMMAND_HEAD_SIZE
         self._open_bytes += size

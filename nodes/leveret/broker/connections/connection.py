@@ -157,7 +157,7 @@ class ConnectionActor(Actor[object]):
                 if message.queued_bytes:
                     self.flow.dequeue(message.queued_bytes)
             case PublishRun():
-                self._rests_on_disk |= message.waits_for_sync
+                self._rests_on_disk |= message.durability.waits_for_sync
                 self.flow.came_home(message)
                 channel = self._channel_of(message)
                 if channel is not None:
@@ -320,7 +320,7 @@ class ConnectionActor(Actor[object]):
 
     def written(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Note deliveries that leave with this batch, to the client or back to the queue."""
-        self._rests_on_disk |= message.waits_for_sync
+        self._rests_on_disk |= message.durability.waits_for_sync
         self._heard_by.add(message.consumer.channel)
         self._written.append((message, count, size_bytes))
         self._written_bytes += size_bytes

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
+from leveret.consensus import Durability
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,6 +55,7 @@ class PublishRun:
         "copied",
         "copies",
         "counted_bytes",
+        "durability",
         "epoch",
         "exchange",
         "first_confirm",
@@ -76,7 +78,6 @@ class PublishRun:
         "size_bytes",
         "taken",
         "waiting",
-        "waits_for_sync",
         "when_routed",
     )
     visited: frozenset[str] = frozenset()
@@ -129,8 +130,8 @@ class PublishRun:
         """A queue could not take the messages from this one on: the publisher gets a nack."""
         self.is_dropped = False
         """No queue took it."""
-        self.waits_for_sync = False
-        """A queue has it whose publishers hear nothing before the disk has it, too."""
+        self.durability = Durability.WRITTEN
+        """What the confirm waits for. It is `SYNCED` once a `SYNCED` queue has the messages."""
         self.has_lives = False
         """Some message expires, or is delayed."""
         self.copies: tuple[str, ...] = ()

@@ -9,6 +9,7 @@ from typing import Final, Literal, cast
 
 from leveret.broker.policies.merging import NOTHING, effective_number, effective_text, smaller
 from leveret.broker.stream_arguments import span_ms
+from leveret.consensus import Durability
 
 WAIT_MAX_MS: Final = 10 * 365 * 86_400_000
 """The longest wait of a message that came back: ten years."""
@@ -66,12 +67,11 @@ class QueueFeatures:
     """Deliveries tell how often the message came back."""
     delivery_limit: int | None = None
     delayed_retry: DelayedRetry | None = None
-    waits_for_sync: bool = True
-    """Nobody hears of a message before the disk has it; without, once it is written."""
+    durability: Durability = Durability.SYNCED
     consumer_timeout_ms: int | None = None
     """How long a consumer may hold a message that says nothing of it itself."""
     stream: Retention | None = None
-    """It is a stream, which has no other feature but `waits_for_sync`."""
+    """It is a stream, which has no other feature but `durability`."""
     # What follows from these is asked for with every batch of messages: it is not computed there.
     limit: Limit | None = field(init=False, compare=False, repr=False)
     """How much the queue holds, whatever happens beyond it; None: any number."""
@@ -131,8 +131,7 @@ def features_of(
     durability: where neither says it.
     """
     if not definition and (not arguments or arguments == _CLASSIC):
-        waits_for_sync = durability != "written"
-        return QueueFeatures(vhost, name, auto_delete, waits_for_sync=waits_for_sync)
+        return QueueFeatures(vhost, name, auto_delete, durability=Durability.parse(durability))
 
     def number(key: str) -> int | None:
         return effective_number(arguments, definition, key)
@@ -144,7 +143,7 @@ def features_of(
         return QueueFeatures(
             vhost=vhost,
             name=name,
-            waits_for_sync=(text("x-durability") or durability) != "written",
+            durability=Durability.parse(text("x-durability") or durability),
             stream=Retention(
                 max_age_ms=smaller(
                     span_ms(str(arguments.get("x-max-age", ""))),
@@ -178,7 +177,7 @@ def features_of(
             number("x-delayed-retry-min"),
             number("x-delayed-retry-max"),
         ),
-        waits_for_sync=(text("x-durability") or durability) != "written",
+        durability=Durability.parse(text("x-durability") or durability),
         consumer_timeout_ms=number("x-consumer-timeout"),
     )
 

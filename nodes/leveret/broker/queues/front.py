@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from leveret.actors import Ref, tell
+from leveret.consensus import Durability
 
 from . import protocol
 from .leader.read_ahead import Kept
@@ -57,7 +58,7 @@ class Front:
         self._desk = desk
         self._ref = ref
         self._to_leader = to_leader
-        self.waits_for_sync = True
+        self.durability = Durability.SYNCED
         """As the queue's features say."""
         self._consumers = desk.consumers
         self._attachments: dict[int, int] = {}
@@ -296,7 +297,8 @@ class Front:
                 said.sequences,
                 said.redelivered,
                 said.records,
-                waits_for_sync=self.waits_for_sync and consumer.waits_for_sync,
+                # Either the queue or the consumer can opt out of the wait for the disk.
+                consumer.durability if self.durability.waits_for_sync else self.durability,
             )
             kept = self.kept.get(number)
             if kept is None:

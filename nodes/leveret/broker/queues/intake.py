@@ -60,8 +60,8 @@ class Intake:
         self._ref = ref
         self.lag: Lag | None = None
         """That of the queue's lead, if it is here."""
-        self.is_hasty = False
-        """Consumers get messages before the disk has them."""
+        self.has_written_consumer = False
+        """Whether a consumer that doesn't wait for the disk has attached on this node."""
 
     def submit_published(self) -> None:
         """Have the log take what was published."""
@@ -105,15 +105,17 @@ class Intake:
             command = machine.enqueue_numbered(self._uid, records, origins_of(runs))
         else:
             command = machine.enqueue(self._uid, records)
-        is_early = not features.waits_for_sync
-        # Only of one message: more would be many small entries instead of a large one.
-        is_hasty = len(records) == 1 and (self.is_hasty or is_early)
+        durability = features.durability
+        # Group commit would delay a client that doesn't wait for the disk. Only single messages
+        # skip it, because batches would become many small entries instead of a large one.
+        if len(records) == 1 and (self.has_written_consumer or not durability.waits_for_sync):
+            durability = durability.immediate
         stored = partial(self._stored, runs)
         is_certain = limit is None and not runs[0].is_transfer
         if isinstance(self._log, AwayLog) and is_certain and any(run.queues > 1 for run in runs):
             self._log.submit_shared(command, stored)
         else:
-            self._log.submit(command, stored, is_hasty=is_hasty, is_early=is_early)
+            self._log.submit(command, stored, durability)
 
     def _stored(self, runs: list[PublishRun], reply: object) -> None:
         features = self.features
@@ -128,9 +130,9 @@ class Intake:
             for run in runs:
                 if run.queues == 1:  # else its publisher would wait for one queue of several
                     run.lag = self.lag
-        if self._log.is_durable and features.waits_for_sync:
+        if self._log.is_durable and features.durability.waits_for_sync:
             for run in runs:
-                run.waits_for_sync = True
+                run.durability = features.durability
         if reply == machine.OK:
             for run in runs:
                 run.answer()
@@ -152,7 +154,7 @@ class Intake:
         # No client hears of it; should it be lost with this node, the messages come again.
         ended = (lambda _: None) if lead is None else lead.ends(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
-        self._log.submit(command, ended, is_urgent=False, is_early=not self.features.waits_for_sync)
+        self._log.submit(command, ended, self.features.durability.deferred)
 
     def submit_confirmed(self, settle: ConfirmedSettle, lead: Lead | None) -> None:
         """Have the log end messages at once, and report the outcome when the disks have it."""

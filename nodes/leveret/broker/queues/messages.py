@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from leveret.actors import Ref, Request
 from leveret.broker.publishing.run import PublishRun
 from leveret.broker.stream_arguments import SEQUENCE, Start
+from leveret.consensus import Durability
 from leveret.storage import DamagedEntry
 
 from .protocol import Got, QueueCounts, ToFollower, ToLeader
@@ -73,6 +74,7 @@ class LocalConsumer:
         "channel",
         "connection",
         "default_timeout_ms",
+        "durability",
         "exclusive",
         "got",
         "holding",
@@ -87,7 +89,6 @@ class LocalConsumer:
         "takes_turns",
         "timeout_ms",
         "unreported",
-        "waits_for_sync",
     )
 
     def __init__(
@@ -111,8 +112,7 @@ class LocalConsumer:
         """None: not a consumer but the holder of what basic.get took."""
         self.takes_turns = tag is not None
         """False once it is cancelled: it only holds what is not acknowledged yet."""
-        self.waits_for_sync = True
-        """It wants no message that the disk may lack."""
+        self.durability = Durability.SYNCED
         self.no_ack = no_ack
         self.exclusive = exclusive
         self.prefetch = prefetch
@@ -148,11 +148,11 @@ class Deliver:
     __slots__ = (
         "attachment",
         "consumer",
+        "durability",
         "records",
         "redelivered",
         "sequences",
         "uid",
-        "waits_for_sync",
     )
 
     def __init__(
@@ -163,8 +163,7 @@ class Deliver:
         sequences: Sequence[int],
         redelivered: Sequence[bool],
         records: Sequence[bytes | memoryview],
-        *,
-        waits_for_sync: bool = True,
+        durability: Durability = Durability.SYNCED,
     ) -> None:
         self.uid = uid
         self.consumer = consumer
@@ -173,8 +172,7 @@ class Deliver:
         self.sequences = sequences
         self.redelivered = redelivered
         self.records = records
-        self.waits_for_sync = waits_for_sync
-        """The consumer is not to see them before the disk has them."""
+        self.durability = durability
 
     def part(self, start: int, stop: int | None = None) -> Deliver:
         """Return those from position `start` up to `stop`."""
@@ -186,7 +184,7 @@ class Deliver:
             self.sequences[at],
             self.redelivered[at],
             self.records[at],
-            waits_for_sync=self.waits_for_sync,
+            self.durability,
         )
 
 

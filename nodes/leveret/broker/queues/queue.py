@@ -164,7 +164,7 @@ class QueueActor(Actor[QueueMessage]):
             ref=self.ref,
             to_leader=self._to_leader,
         )
-        self._front.waits_for_sync = self._features.waits_for_sync
+        self._front.durability = self._features.durability
         self._intake = Intake(
             self.uid,
             self._features,
@@ -228,7 +228,7 @@ class QueueActor(Actor[QueueMessage]):
                     self._lead.applied(message.effects)
             case FeaturesChanged():
                 self._features = self._intake.features = message.features
-                self._front.waits_for_sync = message.features.waits_for_sync
+                self._front.durability = message.features.durability
                 if self._lead is not None:
                     self._lead.change(message.features)
             case Wake():
@@ -260,8 +260,8 @@ class QueueActor(Actor[QueueMessage]):
                 self._front.kept.pop(number, None)
                 self._to_leader(protocol.Adjust(number, message.consumer.prefetch, message.paused))
             case Attach() | Get() | Cancel() | Count() | Purge():
-                if isinstance(message, Attach) and not message.consumer.waits_for_sync:
-                    self._intake.is_hasty = True
+                if isinstance(message, Attach) and not message.consumer.durability.waits_for_sync:
+                    self._intake.has_written_consumer = True
                 if self._gone:
                     message.fail(QueueGone())
                 else:
@@ -304,7 +304,7 @@ class QueueActor(Actor[QueueMessage]):
             first = self._desk.incoming[0]
             if len(first.records) > 1 and isinstance(self._lead, Lead):
                 self._lead.move_mark_with_publishes()
-            elif self._intake.is_hasty and len(self._desk.incoming) == 1:
+            elif self._intake.has_written_consumer and len(self._desk.incoming) == 1:
                 self._hand_over(first)
             self._intake.submit_published()
         if self._desk.settling:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
+from leveret.consensus import Durability
+
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Callable, Collection, Iterable
@@ -63,17 +65,11 @@ class QueueLog(Protocol):
         self,
         command: bytes,
         done: Callable[[object], None],
-        *,
-        is_urgent: bool = True,
-        is_hasty: bool = False,
-        is_early: bool = False,
+        durability: Durability = Durability.SYNCED,
     ) -> None:
         """Have `command` applied once, in order of submission; `done` gets the reply.
 
-        is_urgent: False if nobody waits for it, so that it may go with what comes later. A command
-            that adds messages is always urgent.
-        is_hasty: somebody hears of it before the disk has it, where that can be.
-        is_early: in a cluster, it is applied as soon as a majority has it in memory.
+        A command that adds messages must not have a deferred durability.
         """
 
     def state(self, uid: int) -> QueueState | None:

@@ -31,6 +31,7 @@ from leveret.broker.queues.messages import (
 from leveret.broker.queues.replicated import stream_commands
 from leveret.broker.queues.replicated.stream_state import Member
 from leveret.broker.stream_arguments import SEQUENCE
+from leveret.consensus import Durability
 
 from . import codec, frames
 from .descriptions import DescribeStreams
@@ -102,7 +103,7 @@ class StreamConnection(OneChannelConnection[None]):
         self.publishers: dict[int, Publisher] = {}
         self.subscriptions: dict[int, Subscription] = {}
         self._gathering: dict[Publisher, None] = {}
-        self._waits_for_sync: dict[int, bool] = {}
+        self._durabilities: dict[int, Durability] = {}
         self._deliver_version = 1
         self._correlation = 0
         self._submitted = 0
@@ -452,7 +453,7 @@ class StreamConnection(OneChannelConnection[None]):
         self.out.append(frame)
 
     def send_stored(self, queue: Queue, *parts: bytes | memoryview) -> None:
-        self._rests_on_disk |= self._waits_for_sync.get(queue.uid, True)
+        self._rests_on_disk |= self._durabilities.get(queue.uid, Durability.SYNCED).waits_for_sync
         self.out += parts
 
     def submit(
@@ -470,10 +471,11 @@ class StreamConnection(OneChannelConnection[None]):
 
         self._submitted += 1
         self.flow.kept(size_bytes, is_published=is_published)
-        is_early = not self._waits_for_sync.get(queue.uid, True)
+        durability = self._durabilities.get(queue.uid, Durability.SYNCED)
         # A large chunk gains nothing by waiting for others, so it is written during the last sync.
-        is_hasty = is_early or len(command) >= LARGE_CHUNK_BYTES
-        self._hub.shard_of(queue).submit(command, applied, is_hasty=is_hasty, is_early=is_early)
+        if not durability.waits_for_sync or len(command) >= LARGE_CHUNK_BYTES:
+            durability = durability.immediate
+        self._hub.shard_of(queue).submit(command, applied, durability)
 
     def ask_consumer(self, subscription: int, *, is_active: bool) -> int:
         self._correlation += 1
@@ -506,7 +508,7 @@ class StreamConnection(OneChannelConnection[None]):
             **{(one.queue, "write"): None for one in self.publishers.values()},
             **{(one.queue, "read"): None for one in self.subscriptions.values()},
         }
-        self._waits_for_sync.clear()
+        self._durabilities.clear()
         for queue, right in used:
             is_usable = self._hub.is_available(queue)
             try:
@@ -514,7 +516,7 @@ class StreamConnection(OneChannelConnection[None]):
             except Refused:
                 is_usable = False
             if is_usable and directory.catalog.model.queue_by_uid(queue.uid) is not None:
-                self._waits_for_sync[queue.uid] = directory.features(queue).waits_for_sync
+                self._durabilities[queue.uid] = directory.features(queue).durability
             else:
                 self._lose(queue)
 

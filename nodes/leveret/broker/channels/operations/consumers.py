@@ -26,6 +26,7 @@ from leveret.broker.stream_arguments import (
     wrong_argument,
 )
 from leveret.broker.wire_types import wire_type
+from leveret.consensus import Durability
 
 from .asking import LED_WITHIN_S, WITHIN_S, ask, ask_queue, find
 from .naming import (
@@ -88,8 +89,8 @@ async def consume(
     )
     consumer.reads_ahead = not method.no_ack and channel.prefetch > 0 and stream is None
     if stream is None:
-        is_hasty = method.arguments.get("x-durability") == "written"
-        consumer.waits_for_sync = queue.shard > 0 and not is_hasty
+        wanted = Durability.parse(method.arguments.get("x-durability"))
+        consumer.durability = wanted if queue.shard > 0 else Durability.WRITTEN
     consumer.selector = selector
     consumer.holding = WeakMethod(channel.consuming.held_by)
     consumer.timeout_ms = _timeout_of(method, where=where)

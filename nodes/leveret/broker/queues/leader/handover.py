@@ -45,7 +45,7 @@ def hand_over(
     if consumer is None or consumer.no_ack:
         return None
     local = consumers.get(consumer.key[1])
-    if local is None or local.waits_for_sync:
+    if local is None or local.durability.waits_for_sync:
         return None
     # A consumer may reject the message or leave, but the lead can't act on that yet.
     lead.chores.is_paused = True

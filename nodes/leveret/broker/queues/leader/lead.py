@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import ForLead
     from leveret.broker.queues.replicated.state import Location
     from leveret.broker.queues.seams import Destination, QueueContext, QueueLog
+    from leveret.consensus import Durability
     from leveret.storage import DamagedEntry
 
     from .outlet import Answer, HandOn, Parcel
@@ -277,10 +278,9 @@ class Lead:
             self._context.recorder.follow(self.uid, to)
         return Departure(self._state, self._log, self._context.recorder, sequences)
 
-    def _drop(self, sequences: Sequence[int], *, is_urgent: bool = True) -> None:
+    def _drop(self, sequences: Sequence[int], durability: Durability | None = None) -> None:
         command = machine.settle(self.uid, to_ranges(sequences))
-        is_early = not self._features.waits_for_sync
-        self._log.submit(command, self.ends(sequences), is_urgent=is_urgent, is_early=is_early)
+        self._log.submit(command, self.ends(sequences), durability or self._features.durability)
 
     def ends(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that messages end by the next command; return what to call when it is applied."""
@@ -383,7 +383,7 @@ class Lead:
         if self.dispatcher.is_round_over or (self._gets and not self._marking):
             self.wake()
         if dropped:
-            self._drop(dropped, is_urgent=False)
+            self._drop(dropped, self._features.durability.deferred)
         for consumer in self.dispatcher.single.news() if self._features.single_active else ():
             news = protocol.Active(consumer.activated)
             self._outlet.reply(consumer.key[0], consumer.attachment, news)

@@ -22,6 +22,7 @@ from leveret.broker.queues.messages import Wake
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import read_record
+from leveret.consensus import Durability
 
 from .chores import AlarmClock
 from .consumer import WINDOW_BYTES, Consumer, Delivery
@@ -352,7 +353,7 @@ class StreamLead:
         if behind > state.first:
             self._cut = _end_of_step(state, behind) - 1
             command = machine.settle(self.uid, [(state.first, self._cut)])
-            self._log.submit(command, _nothing, is_urgent=False)
+            self._log.submit(command, _nothing, Durability.SYNCED_DEFERRED)
         elif self._retention.max_age_ms is not None and state.arrivals is not None:
             over_ms = state.arrivals.over_ms(state.first) + self._retention.max_age_ms
             self._alarm.set(over_ms, self._log.now_ms())

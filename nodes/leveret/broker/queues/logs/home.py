@@ -15,6 +15,7 @@ from leveret.broker.queues.protocol import Apply
 from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine, mark
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import UNREACHABLE
+from leveret.consensus import Durability
 
 SWEEP_ENTRIES: Final = 256
 """Entries are looked through for dead ones when so many came since, and as many as lived."""
@@ -67,13 +68,10 @@ class HomeLog:
         self,
         command: bytes,
         done: Callable[[object], None],
-        *,
-        is_urgent: bool = True,
-        is_hasty: bool = False,
-        is_early: bool = False,
+        durability: Durability = Durability.SYNCED,
     ) -> None:
-        """Apply `command` now, urgent or not."""
-        del is_urgent, is_hasty, is_early
+        """Apply `command` now, because there is no disk to wait for."""
+        del durability
         self._index += 1
         self._entries[self._index] = command
         self.kept_bytes += len(command)
@@ -179,14 +177,10 @@ class AwayLog:
         self,
         command: bytes,
         done: Callable[[object], None],
-        *,
-        is_urgent: bool = True,
-        is_hasty: bool = False,
-        is_early: bool = False,
+        durability: Durability = Durability.SYNCED,
     ) -> None:
-        """Have the home node apply `command`; one that is not urgent may be said twice."""
-        del is_hasty, is_early
-        self._submit(_Waiting(command, done, is_urgent))
+        """Have the home node apply `command`; a deferred command may be sent twice."""
+        self._submit(_Waiting(command, done, is_urgent=not durability.waits_for_batch))
 
     def submit_shared(self, command: bytes, done: Callable[[object], None]) -> None:
         """Submit messages that also go to other queues; `done` needn't wait for an overdue home."""

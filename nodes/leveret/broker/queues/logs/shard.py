@@ -8,7 +8,7 @@ from typing import Protocol
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Model
-from leveret.consensus import Configuration
+from leveret.consensus import Configuration, Durability
 
 
 class ReplicatedGroup(Protocol):
@@ -42,10 +42,7 @@ class ReplicatedGroup(Protocol):
         self,
         command: bytes,
         done: Callable[[object], None],
-        *,
-        is_urgent: bool = True,
-        is_hasty: bool = False,
-        is_early: bool = False,
+        durability: Durability = Durability.SYNCED,
     ) -> None:
         """Have the command applied once, in order of submission."""
 

@@ -1,0 +1,63 @@
+"""The rule that nothing leaves a node before it is durable, and all exceptions to it.
+
+Every command for a Raft group, and every confirm and delivery for a client, has a `Durability`.
+The code that could wait reads its column of the table below, and decides nothing by itself.
+
+waits_for_batch: the command isn't proposed until another command is, or until the group's next
+    tick. This saves a log entry and a sync. See `state.sessions.Outbox`.
+waits_for_idle_disk: on a single node, the command isn't written while a sync is running. It is
+    written afterwards, together with all commands that have arrived meanwhile (group commit).
+waits_for_sync: no client sees the result before the command is on disk. A cluster applies such a
+    command only after its commit. A single node applies it during the sync, and holds the output
+    back in `storage.gate`. If this column is false, a cluster applies the command once a majority
+    has it in memory (`raft.early`), and a single node sends the output at once. A crash can then
+    lose a command whose result a client has seen.
+
+Only the last column affects safety. The other two trade latency against throughput.
+
+Spec: docs/decisions/0027-a-single-node-works-while-its-disk-does.md, and
+docs/decisions/0028-written-messages-are-applied-before-their-commit.md.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class Durability(Enum):
+    """What a command and its result wait for.
+
+    Users choose `SYNCED` or `WRITTEN` with `x-durability`. The output of a transient queue is
+    `WRITTEN`, because there is no disk to wait for. Each of the two has these variants:
+
+    immediate: for a command that gains nothing from group commit, such as a large one.
+    deferred: for a command whose result no client is waiting for, such as an acknowledgement.
+    """
+
+    # fmt: off
+    #                  waits_for_batch  waits_for_idle_disk  waits_for_sync
+    SYNCED            = False,          True,                True
+    SYNCED_IMMEDIATE  = False,          False,               True
+    SYNCED_DEFERRED   = True,           True,                True
+    WRITTEN           = False,          True,                False
+    WRITTEN_IMMEDIATE = False,          False,               False
+    WRITTEN_DEFERRED  = True,           True,                False
+    # fmt: on
+
+    immediate: Durability
+    deferred: Durability
+
+    def __init__(self, *row: bool) -> None:
+        self.waits_for_batch, self.waits_for_idle_disk, self.waits_for_sync = row
+
+    @classmethod
+    def parse(cls, setting: object) -> Durability:
+        """Return the durability that a value of `x-durability` selects."""
+        return cls.WRITTEN if setting == "written" else cls.SYNCED
+
+
+# The variants are attributes, because a property would cost a call for each message.
+for _row in Durability:
+    _base = _row.name.partition("_")[0]
+    _row.immediate = Durability[f"{_base}_IMMEDIATE"]
+    _row.deferred = Durability[f"{_base}_DEFERRED"]
