@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from decimal import Decimal as NumberOfTable
 from typing import Any, Final
 from uuid import UUID
 
@@ -31,6 +30,7 @@ TEXT_MAX: Final = 4_096
 
 OMITTED: Final = object()
 """In the place of a value that the other protocol does not have."""
+_SAME_IN_BOTH: Final = frozenset({type(None), bool, float})
 _TO_TABLE: Final[dict[type, type]] = {
     UByte: fields.UnsignedByte,
     UShort: fields.UnsignedShort,
@@ -54,30 +54,28 @@ def put(headers: dict[str, fields.Value], name: str, value: object) -> None:
 
 def to_table(value: object) -> object:
     """Return a value as AMQP 0-9-1 has it, or `OMITTED`."""
-    kind = _TO_TABLE.get(type(value))
-    if kind is not None:
-        return kind(value)
-    match value:
-        case None | bool() | float() | str():
-            return value
-        case ULong():
-            return fields.Long(value) if value < 1 << 63 else OMITTED
-        case Timestamp():
-            return fields.Timestamp(value // 1000) if value >= 0 else OMITTED
-        case bytes():
-            return value.decode("utf-8", "surrogateescape")
-        case UUID():
-            return f"urn:uuid:{value}"
-        case list():
-            return [one for one in map(to_table, value) if one is not OMITTED]
-        case dict():
-            pairs = ((str(name), to_table(one)) for name, one in value.items())
-            return {
-                name: one
-                for name, one in pairs
-                if one is not OMITTED and len(name.encode()) <= _SHORT_MAX
-            }
-    return OMITTED
+    kind = type(value)
+    if kind in _SAME_IN_BOTH or kind is str:
+        return value
+    if kind in _TO_TABLE:
+        return _TO_TABLE[kind](value)
+    # `isinstance` is several times as fast as `match`, and a message may have 16,384 values.
+    if isinstance(value, list):
+        return [one for one in map(to_table, value) if one is not OMITTED] if value else []
+    if isinstance(value, dict):
+        table = {}
+        for key, item in value.items():
+            name, one = str(key), to_table(item)
+            if one is not OMITTED and len(name.encode()) <= _SHORT_MAX:
+                table[name] = one
+        return table
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "surrogateescape")
+    if isinstance(value, ULong):
+        return fields.Long(value) if value < 1 << 63 else OMITTED
+    if isinstance(value, Timestamp):
+        return fields.Timestamp(value // 1000) if value >= 0 else OMITTED
+    return f"urn:uuid:{value}" if isinstance(value, UUID) else OMITTED
 
 
 _FROM_TABLE: Final[dict[type, type]] = {
@@ -94,32 +92,30 @@ _FROM_TABLE: Final[dict[type, type]] = {
 
 def from_table(value: object) -> Any:  # noqa: ANN401 - whatever AMQP has
     """Return a value of a table as AMQP 1.0 has it, or `OMITTED`."""
-    kind = _FROM_TABLE.get(type(value))
-    if kind is not None:
-        return kind(value)
-    match value:
-        case None | bool() | float() | bytes():
-            return value
-        case fields.Timestamp():
-            return Timestamp(value * 1000) if value < 1 << 53 else OMITTED
-        case datetime():
-            return Timestamp(int(value.timestamp()) * 1000)
-        case int():
-            return Int(value) if -(1 << 31) <= value < 1 << 31 else value
-        case str():
-            octets = value.encode("utf-8", "surrogateescape")
-            is_text = len(octets) <= TEXT_MAX and "\0" not in value and _is_utf8(value)
-            return value if is_text else octets
-        case NumberOfTable():
-            return OMITTED
-        case list():
-            return [one for one in map(from_table, value) if one is not OMITTED]
-        case dict():
-            pairs = ((name, from_table(one)) for name, one in value.items())
-            return {
-                Symbol(name): one for name, one in pairs if one is not OMITTED and name.isascii()
-            }
-    return OMITTED
+    kind = type(value)
+    if kind in _SAME_IN_BOTH:
+        return value
+    if kind in _FROM_TABLE:
+        return _FROM_TABLE[kind](value)
+    if isinstance(value, str):
+        data = value.encode("utf-8", "surrogateescape")
+        is_text = len(data) <= TEXT_MAX and "\0" not in value
+        return value if is_text and (value.isascii() or _is_utf8(value)) else data
+    if isinstance(value, list):
+        return [one for one in map(from_table, value) if one is not OMITTED] if value else []
+    if isinstance(value, dict):
+        converted = {}
+        for name, item in value.items():
+            if name.isascii() and (one := from_table(item)) is not OMITTED:
+                converted[Symbol(name)] = one
+        return converted
+    if isinstance(value, (bytes, float)):
+        return value
+    if isinstance(value, fields.Timestamp):
+        return Timestamp(value * 1000) if value < 1 << 53 else OMITTED
+    if isinstance(value, int):
+        return Int(value) if -(1 << 31) <= value < 1 << 31 else value
+    return Timestamp(int(value.timestamp()) * 1000) if isinstance(value, datetime) else OMITTED
 
 
 def has_too_many_values(table: Mapping[str, object]) -> bool:

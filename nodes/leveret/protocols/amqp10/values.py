@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import chain
 from struct import Struct
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
@@ -294,6 +296,8 @@ class Reader:
 
     def read_map(self, at: int, count: int, depth: int) -> tuple[Any, int]:
         """As `read_list`, for a map."""
+        if not count:
+            return {}, at
         items, at = self.read_list(at, count, depth)
         if count % 2:
             raise broken("a map has a key without a value")
@@ -346,38 +350,45 @@ def encode(value: object) -> bytes:
     Raises:
         TypeError, ValueError: AMQP has no such value.
     """
-    kind = type(value)
-    if value is None:
-        return b"\x40"
-    if kind is bool:
-        return b"\x41" if value else b"\x42"
-    if kind is Described:
-        assert isinstance(value, Described)
-        return b"\0" + encode(value.descriptor) + encode(value.value)
-    if kind is Encoded:
-        assert isinstance(value, Encoded)
-        return value
-    short = _SHORT.get(kind)
-    if short is not None:
-        assert isinstance(value, int)
-        code, low, high = short
-        if low <= value <= high:
-            return bytes((code, value & 0xFF))
-    code, octets = _wide(value)
-    # In short, the size has one octet, and so has the count that follows it in lists and maps.
-    if code in {0xB0, 0xB1, 0xB3} and len(octets) <= 4 + 0xFF:
-        return bytes((code - 0x10,)) + octets[3:]
-    if code in {0xD0, 0xD1} and len(octets) <= 8 + 0xFE:
-        return bytes((code - 0x10, len(octets) - 7, octets[7])) + octets[8:]
-    return bytes((code,)) + octets
+    return _ENCODERS.get(type(value), _encode_other)(value)
 
 
-_SHORT: Final[dict[type, tuple[int, int, int]]] = {
-    int: (0x55, -128, 127),
-    Int: (0x54, -128, 127),
-    UInt: (0x52, 0, 255),
-    ULong: (0x53, 0, 255),
-}
+def _encode_wide(value: object) -> bytes:
+    code, data = _wide(value)
+    return _BYTE[code] + data
+
+
+def _encode_other(value: object) -> bytes:
+    """Encode a value whose exact type has no encoder, such as a subclass of `dict`."""
+    for kind in (Symbol, str, bytes, list, tuple, dict):
+        if isinstance(value, kind):
+            return _ENCODERS[kind](value)
+    raise TypeError(f"AMQP 1.0 has no type for {type(value).__name__}")
+
+
+def _encode_integer(code: int, low: int, high: int, value: int) -> bytes:
+    """Use the one-byte form `code` if the value is between `low` and `high`."""
+    return _BYTE[code] + _BYTE[value & 0xFF] if low <= value <= high else _encode_wide(value)
+
+
+def _encode_variable(code: int, data: bytes) -> bytes:
+    """Encode a binary, string or symbol. `code` is that of the form with a one-byte size."""
+    size = len(data)
+    if size <= 0xFF:
+        return _BYTE[code] + _BYTE[size] + data
+    return _BYTE[code + 0x10] + _LENGTH.pack(size) + data
+
+
+def _encode_compound(code: int, items: Sequence[object]) -> bytes:
+    """Encode a list or map. `code` is that of the form with a one-byte size."""
+    data = b"".join(map(encode, items)) if items else b""
+    if len(data) < 0xFF:
+        return _SHORT_COMPOUND.pack(code, len(data) + 1, len(items)) + data
+    return _BYTE[code + 0x10] + _counted(len(items), data)
+
+
+_BYTE: Final = [bytes((number,)) for number in range(256)]
+_SHORT_COMPOUND: Final = Struct(">BBB")
 _NUMBERS: Final[dict[type, tuple[int, Struct]]] = {
     bool: (0x56, Struct(">?")),
     UByte: (0x50, Struct(">B")),
@@ -391,6 +402,24 @@ _NUMBERS: Final[dict[type, tuple[int, Struct]]] = {
     Float: (0x72, Struct(">f")),
     float: (0x82, Struct(">d")),
     Timestamp: (0x83, Struct(">q")),
+}
+# One lookup by exact type is several times as fast as a chain of `isinstance` checks.
+_ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
+    **dict.fromkeys((*_NUMBERS, Char, UUID, Decimal, Array), _encode_wide),
+    type(None): lambda _: b"\x40",
+    bool: lambda value: b"\x41" if value else b"\x42",
+    int: partial(_encode_integer, 0x55, -128, 127),
+    Int: partial(_encode_integer, 0x54, -128, 127),
+    UInt: partial(_encode_integer, 0x52, 0, 255),
+    ULong: partial(_encode_integer, 0x53, 0, 255),
+    bytes: partial(_encode_variable, 0xA0),
+    str: lambda value: _encode_variable(0xA1, value.encode("utf-8", "replace")),
+    Symbol: lambda value: _encode_variable(0xA3, value.encode("ascii")),
+    list: partial(_encode_compound, 0xC0),
+    tuple: partial(_encode_compound, 0xC0),
+    dict: lambda value: _encode_compound(0xC1, [*chain(*value.items())] if value else ()),
+    Described: lambda value: b"\0" + encode(value.descriptor) + encode(value.value),
+    Encoded: lambda value: value,
 }
 
 
