@@ -6,7 +6,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors import Actor, EndBatch, tell
+from leveret.actors import Actor, EndBatch, EndSlice, Pacer, tell
 from leveret.amqp.delivery import Record
 from leveret.amqp.editing import EditedHeader
 from leveret.amqp.errors import AmqpError
@@ -16,6 +16,7 @@ from .publishing.run import PublishRun, Returned
 from .queues.dead_letters import DeadLetter
 from .replies import PREFIX
 from .routing.exchange_types import HASH_PROPERTIES
+from .routing.router import RoutingPaused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from leveret.catalog.model import Queue
 
     from .publishing.run import Origin
-    from .routing.router import Router
+    from .routing.router import Router, Walk
 
 
 WORK_MAX: Final = 5_000
@@ -66,7 +67,7 @@ class ExchangeActor(Actor[PublishRun]):
     bind-ok finds the binding there.
     """
 
-    __slots__ = ("_hand", "_queue", "_reply", "_router", "_trace", "_work")
+    __slots__ = ("_hand", "_queue", "_reply", "_router", "_trace", "_walk", "_work")
 
     def __init__(
         self,
@@ -91,6 +92,8 @@ class ExchangeActor(Actor[PublishRun]):
         self._trace = trace
         self._work = 0
         """What was unusual since others had a turn, in messages."""
+        self._walk: Walk | None = None
+        """The paused routing of the first of the hand's parts."""
 
     async def start(self) -> None:
         """Refuse what the instance before could not route: its publisher waits for an answer."""
@@ -129,6 +132,8 @@ class ExchangeActor(Actor[PublishRun]):
             if self._work >= WORK_MAX:
                 self._work = 0
                 if tell(self.ref, run):  # else the exchange is deleted, and this is the last turn
+                    if self._walk is not None:
+                        raise EndSlice(partial(Pacer().wait, WORK_MAX))
                     raise EndBatch
         if self._work >= WORK_MAX:
             self._work = 0
@@ -157,9 +162,13 @@ class ExchangeActor(Actor[PublishRun]):
             part = hand.parts[0]
             if not hand.legs:
                 if router is None:
+                    self._walk = None
                     part.go_home()
                 else:
                     self._route(router, part)
+                    if self._walk is not None:
+                        self._work = WORK_MAX
+                        return False
             while hand.legs:
                 if self._work >= WORK_MAX:
                     return False
@@ -177,9 +186,21 @@ class ExchangeActor(Actor[PublishRun]):
         return True
 
     def _route(self, router: Router, run: PublishRun) -> None:
-        record = run.records[0]
-        headers, properties = partial(headers_of, record), partial(properties_of, record)
-        destinations = router.route(run.routing_key, headers, properties, copies=run.copies)
+        """Send a batch to its queues, unless the routing pauses; then `_walk` is set."""
+        if self._walk is None:
+            record = run.records[0]
+            headers, properties = partial(headers_of, record), partial(properties_of, record)
+            try:
+                destinations = router.route(
+                    run.routing_key, headers, properties, copies=run.copies, may_pause=True
+                )
+            except RoutingPaused as paused:
+                self._walk = paused.walk
+                return
+        elif (found := next(self._walk)) is None:
+            return
+        else:
+            destinations, self._walk = found, None
         is_unroutable = not destinations
         if run.visited:
             routed = len(destinations)

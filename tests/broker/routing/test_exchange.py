@@ -8,13 +8,15 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.actors import ActorStopped, Ref, supervise
+from leveret.actors.pacing import PASSES
 from leveret.amqp import encode_record, encode_route
 from leveret.broker.exchange import ExchangeActor, Hand
 from leveret.broker.publishing.run import PublishRun, Returned
 from leveret.broker.queues.queue import QueueMessage
-from leveret.broker.routing.router import Router, Routers
+from leveret.broker.routing.router import HOPS_MAX, Router, Routers
 from leveret.catalog.model import Binding, Exchange, Model, Queue, State, VirtualHost
 from tests.broker.node_lab import HEADER
+from tests.broker.routing.test_router import World, chain_of
 
 
 class Mailbox:
@@ -201,3 +203,25 @@ def test_what_is_under_way_to_a_deleted_exchange_comes_home() -> None:
     exchange(None, {}).receive(run)
 
     assert home.got == [run]
+
+
+async def test_others_are_served_while_messages_pass_a_long_chain_of_exchanges() -> None:
+    world, home, last = World(), Mailbox(), Mailbox()
+    world.queue("q1")
+    chain_of(world, HOPS_MAX + 500)
+    world.exchange("x", "topic")
+    world.bind("x", "c0", "#", kind="exchange")
+    runs, passes = [run_for(home) for _ in range(4)], 0
+    async with supervise() as supervisor:
+        to_exchange = supervisor.spawn(
+            lambda: ExchangeActor(lambda: world.router("x"), lambda _: ref(last)), "exchange"
+        )
+        for number, run in enumerate(runs):
+            run.routing_key = str(number)
+            to_exchange.tell(run)
+        while len(last.got) < len(runs):
+            await trio.lowlevel.checkpoint()
+            passes += 1
+
+    assert runs == last.got
+    assert passes >= 6 * PASSES

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.broker.routing.router import MEMO_WEIGHT_MAX, Router, Routers
+from leveret.broker.routing.router import HOPS_MAX, MEMO_WEIGHT_MAX, Router, Routers, RoutingPaused
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import DestinationKind, Exchange, PasswordHash
@@ -371,3 +371,32 @@ def test_a_message_goes_to_the_alternate_exchange_if_none_of_its_keys_is_bound(
     assert world.route("main", "a", copies=("none",)) == ["q1"]
     assert world.route("main", "none", copies=("a",)) == ["q1"]
     assert world.route("main", "none", copies=("neither",)) == ["q2"]
+
+
+def chain_of(world: World, length: int) -> None:
+    for number in range(length):
+        world.exchange(f"c{number}", "fanout")
+        if number:
+            world.bind(f"c{number - 1}", f"c{number}", kind="exchange")
+    world.bind(f"c{length - 1}", "q1")
+
+
+def test_routing_through_a_long_chain_pauses_and_then_caches_its_answer(world: World) -> None:
+    chain_of(world, 2 * HOPS_MAX + 2)
+    with pytest.raises(RoutingPaused) as paused:
+        world.router("c0").route("k", dict, may_pause=True)
+
+    second_pause, queues = paused.value.walk
+    assert second_pause is None
+    assert ["q1"] == [queue.name for queue in queues or ()]
+    assert queues == world.router("c0").route("k", dict, may_pause=True)
+
+
+def test_an_answer_is_not_cached_if_a_binding_changed_during_the_pause(world: World) -> None:
+    chain_of(world, HOPS_MAX + 2)
+    with pytest.raises(RoutingPaused) as paused:
+        world.router("c0").route("k", dict, may_pause=True)
+    world.bind("c1", "q2")
+    list(paused.value.walk)
+
+    assert ["q1", "q2"] == sorted(world.route("c0", "k"))

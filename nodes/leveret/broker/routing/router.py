@@ -7,7 +7,7 @@ microseconds per word and binding while a dict costs one lookup.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import chain
 from typing import Final, Literal
@@ -30,11 +30,24 @@ MEMO_WEIGHT_MAX: Final = 16384
 """The most that one exchange remembers, in keys plus queues of their answers: about 2 MiB with
 short keys. At the limit it forgets everything and begins anew."""
 
+HOPS_MAX: Final = 1_000
+"""How many exchange-to-exchange hops a router follows between two pauses: about 5 ms of work."""
+
 _NO_HEADERS: Headers = {}
 
 # What an answer depends on: on nothing (fanout), on the key, or on things that the events of
 # bindings do not tell (headers, alternate exchanges), which must not be remembered.
 _Dependence = Literal["nothing", "key", "more"]
+
+Walk = Iterator[tuple[Queue, ...] | None]
+"""The routing of one message. It yields None at each pause, and finally the queues."""
+
+
+class RoutingPaused(Exception):
+    """A router has followed `HOPS_MAX` hops. Serve other clients, and then continue `walk`."""
+
+    def __init__(self, walk: Walk) -> None:
+        self.walk = walk
 
 
 class Router:
@@ -52,6 +65,10 @@ class Router:
         self._constant: tuple[Queue, ...] | None = None
         self._memo: dict[str, tuple[Queue, ...]] = {}
         self._memo_weight = 0
+        self.hops = 0
+        """Hops since the last pause, over all messages."""
+        self.is_downstream = False
+        """Whether another router's cached answers may depend on this exchange's bindings."""
 
     @property
     def matcher(self) -> Matcher:
@@ -79,28 +96,29 @@ class Router:
         properties: Callable[[], Headers] = dict,
         *,
         copies: tuple[str, ...] = (),
+        may_pause: bool = False,
     ) -> tuple[Queue, ...]:
         """Return the queues that a message goes to, each once; empty if it is unroutable.
 
         copies: the routing keys that it has besides.
         headers: gives the message's decoded headers; called once or not at all.
         properties: gives those of its properties that exchanges may route by, likewise.
+
+        Raises:
+            RoutingPaused: only if `may_pause` is true.
         """
         if self._named is not None and not copies:
             queue = self._named(routing_key)
             return () if queue is None else (queue,)
         if self._constant is not None:
             return self._constant
-        if copies:
-            return self._table.walk(self, (routing_key, *copies), headers, properties)[0]
-        queues = self._memo.get(routing_key)
-        if queues is not None:
-            return queues
-        queues, dependence = self._table.walk(self, (routing_key,), headers, properties)
-        if dependence == "nothing":
-            self._constant = queues
-        elif dependence == "key":
-            self._remember(routing_key, queues)
+        queues = None if copies else self._memo.get(routing_key)
+        if queues is None:
+            walk = self._table.walk(self, (routing_key, *copies), headers, properties)
+            for queues in walk:
+                if queues is None and may_pause:
+                    raise RoutingPaused(walk)
+            assert queues is not None
         return queues
 
     def only_queue(self, routing_key: str) -> Queue | None:
@@ -129,7 +147,11 @@ class Router:
         self._memo.clear()
         self._memo_weight = 0
 
-    def _remember(self, routing_key: str, queues: tuple[Queue, ...]) -> None:
+    def remember(self, routing_key: str | None, queues: tuple[Queue, ...]) -> None:
+        """Cache the queues for a routing key, or for all keys if it is None."""
+        if routing_key is None:
+            self._constant = queues
+            return
         weight = 1 + len(queues)
         if self._memo_weight + weight > MEMO_WEIGHT_MAX:
             self.forget()
@@ -159,8 +181,9 @@ class Routers:
         self.is_led_here: Callable[[Queue], bool] = lambda _: True
         """Says whether this node serves a queue's consumers; who only looks at routes has all."""
         self._routers: dict[tuple[str, str], Router] = {}
-        self._forgotten: tuple[str, str] | None = None
-        """The exchange whose upstream has no answers, for nothing was routed since."""
+        self._upstream: set[Router] = set()
+        """The routers whose cached answers may depend on other exchanges."""
+        self._changes = 0
 
     def router(self, vhost: str, name: str) -> Router | None:
         """Return the router of an exchange, or None if there is no such exchange."""
@@ -174,6 +197,7 @@ class Routers:
 
     def apply(self, event: Event) -> None:
         """Follow one change of the catalog."""
+        self._changes += 1
         match event:
             case Created(Binding() as binding):
                 self._follow_binding(binding, is_there=True)
@@ -181,7 +205,8 @@ class Routers:
                 self._follow_binding(binding, is_there=False)
             case Deleted(Exchange() as exchange):
                 # Of the exchanges bound to it, their deleted bindings tell.
-                self._routers.pop((exchange.vhost, exchange.name), None)
+                if deleted := self._routers.pop((exchange.vhost, exchange.name), None):
+                    self._upstream.discard(deleted)
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()):
                 for router in self._routers.values():
                     router.forget()
@@ -236,14 +261,13 @@ class Routers:
         routing_keys: tuple[str, ...],
         headers: Callable[[], Headers],
         properties: Callable[[], Headers],
-    ) -> tuple[tuple[Queue, ...], _Dependence]:
-        """Follow the bindings from `start`, each exchange once, and say what the answer rests on.
+    ) -> Walk:
+        """Follow the bindings from `start`, visit each exchange once, and cache the answer.
 
         An exchange from which no binding leads on, for any of the keys, hands over to its alternate
         exchange.
         """
-        self._forgotten = None
-        vhost = start.exchange.vhost
+        vhost, changes = start.exchange.vhost, self._changes
         found: dict[int, Queue] = {}  # by uid
         views: dict[str, Headers] = {}
         dependence: _Dependence = "nothing"
@@ -287,14 +311,26 @@ class Routers:
             for name in onward:
                 if name not in seen:
                     seen.add(name)
-                    following = self.router(vhost, name)
-                    if following is not None:
-                        pending.append(following)
-        return tuple(found.values()), dependence
+                    self._hop(start, name, pending)
+                    start.hops += 1
+                    if start.hops >= HOPS_MAX:
+                        start.hops = 0
+                        yield None
+        queues = tuple(found.values())
+        if dependence != "more" and len(routing_keys) == 1 and changes == self._changes:
+            start.remember(routing_keys[0] if dependence == "key" else None, queues)
+        yield queues
+
+    def _hop(self, start: Router, name: str, pending: list[Router]) -> None:
+        """Add the router of the exchange `name` to `pending`, and note that `start` reaches it."""
+        router = self.router(start.exchange.vhost, name)
+        if router is not None:
+            router.is_downstream = True
+            self._upstream.add(start)
+            pending.append(router)
 
     def reaches_one_by_one(self, start: Router) -> bool:
         """Say whether some message to `start` may be routed by more than its key."""
-        self._forgotten = None
         seen = {start.exchange.name}
         pending = [start]
         while pending:
@@ -312,33 +348,22 @@ class Routers:
                 onward.add(alternate)
             for name in onward - seen:
                 seen.add(name)
-                following = self.router(exchange.vhost, name)
-                if following is not None:
-                    pending.append(following)
+                self._hop(start, name, pending)
+                if len(seen) > HOPS_MAX:
+                    return True  # routing one by one is always correct, and it can pause
         return False
 
     def _follow_binding(self, binding: Binding, *, is_there: bool) -> None:
         router = self._routers.get((binding.vhost, binding.source))
-        if router is not None:
-            if is_there:
-                router.matcher.add(binding)
-            else:
-                router.unbind(binding)
-        self._forget_upstream(binding)
-
-    def _forget_upstream(self, binding: Binding) -> None:
-        """Make the source of `binding`, and every exchange that leads to it, forget its answers."""
-        if self._forgotten == (binding.vhost, binding.source):
+        if router is None:
             return
-        self._forgotten = binding.vhost, binding.source
-        seen = {binding.source}
-        pending = [binding.source]
-        while pending:
-            name = pending.pop()
-            router = self._routers.get((binding.vhost, name))
-            if router is not None:
-                router.forget()
-            for upstream in self._model.bindings_to(binding.vhost, "exchange", name):
-                if upstream.source not in seen:
-                    seen.add(upstream.source)
-                    pending.append(upstream.source)
+        if is_there:
+            router.matcher.add(binding)
+        else:
+            router.unbind(binding)
+        router.forget()
+        if router.is_downstream:
+            # Finding exactly the exchanges that lead here would take a walk for each binding.
+            router.is_downstream = False
+            while self._upstream:
+                self._upstream.pop().forget()
