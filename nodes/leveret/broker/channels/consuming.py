@@ -53,8 +53,11 @@ class Consuming:
 
     # Consumers
 
-    def ready(self, tag: str) -> None:
-        """Let deliveries flow: the client knows of the consumer."""
+    def ready(self, tag: str, *, via_mailbox: bool = False) -> None:
+        """Let deliveries flow: the client knows of the consumer.
+
+        via_mailbox: the calling actor receives the early deliveries again, so it can pace them.
+        """
         entry = self._consumers.get(tag)
         if entry is None:  # its queue was deleted while consume-ok was on the way
             self._connection.write_cancel(self._channel, tag)
@@ -62,10 +65,11 @@ class Consuming:
         entry.is_ready = True
         tell_of_consumer(self._connection, self._channel, "consumer.created", entry)
         early, entry.early = entry.early, []
-        for message in early:
-            if entry.consumer.stream is not None:
-                self._write_of_stream(entry, message)
-            else:
+        if via_mailbox:
+            for message in reversed(early):
+                self._connection.ref.put_back(message)
+        else:
+            for message in early:
                 self.deliver(message)
         self.take_turns()
 
@@ -170,10 +174,10 @@ class Consuming:
         entry = self._consumers.get(consumer.tag or "")
         if entry is None or entry.consumer is not consumer:
             self._refuse(message)
-        elif consumer.stream is not None:
-            self._deliver_of_stream(entry, consumer.stream, message)
         elif not entry.is_ready:
             entry.early.append(message)
+        elif consumer.stream is not None:
+            self._deliver_of_stream(entry, consumer.stream, message)
         elif (sharing := self._settling.sharing) and not consumer.no_ack and sharing.keeps(message):
             return True
         else:
@@ -254,14 +258,10 @@ class Consuming:
             size_bytes = sum(map(len, records[: len(repeated)]))
             self._connection.written(message, len(repeated), size_bytes)
             held = {u.sequence for u in self._settling.unsettled() if u.consumer is consumer}
-            held.update(s for early in entry.early for s in early.sequences)
             # The leader believes that it holds them; it may have acknowledged them since.
             settled = [sequence for sequence in repeated if sequence not in held]
             tell_queue(self._connection, message.uid, Credit(consumer, settled))
-        if entry.is_ready:
-            self._write_of_stream(entry, message)
-        else:
-            entry.early.append(message)
+        self._write_of_stream(entry, message)
 
     def _write_of_stream(self, entry: ConsumerEntry, message: Deliver) -> None:
         connection = self._connection

@@ -304,7 +304,7 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
         if channel is not None:
             for tag, entry in list(channel.consumers.items()):
                 if not entry.is_ready:
-                    channel.consuming.ready(tag)
+                    channel.consuming.ready(tag, via_mailbox=True)
 
     def _channel_error(self, channel: Channel, error: errors.AmqpError) -> None:
         self._fail(error)

@@ -152,7 +152,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             case _Ready():
                 if self._is_open and self._links.get(message.link.tag) is message.link:
                     self._touched[CHANNEL] = self.channel
-                    self.channel.consuming.ready(message.link.tag)
+                    self.channel.consuming.ready(message.link.tag, via_mailbox=True)
             case _Failed():
                 failed = message.link
                 if self._is_open and failed.session.links.get(failed.handle) is failed:
