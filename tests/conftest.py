@@ -10,6 +10,7 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from trio._core import _run as trio_run
 from trio.testing import MockClock
 
 # No deadline: nothing here judges by time, and machines are shared. In CI the draws are the same
@@ -25,6 +26,14 @@ if "CI" in os.environ:
     # Hypothesis also draws from the numbers and texts in the modules loaded so far, which depend on
     # the tests that ran before in the same process.
     providers._get_local_constants = lambda: providers._local_constants
+
+
+@pytest.fixture(autouse=True)
+def seeded_scheduling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In CI, trio runs a test's tasks in the same order each time."""
+    if "CI" in os.environ:
+        monkeypatch.setattr(trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
+        trio_run._r.seed(0)
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,6 @@ import trio
 from chaos.simulation.mutations import mutated
 from leveret.consensus import Durability, Formats, GroupConfig, MachineFailed, ReplicasConfig
 from leveret.consensus.entries import decode_entry
-from leveret.consensus.errors import BadSnapshot
 from leveret.storage import NewerFormat
 from leveret.transport import NodeId
 from tests.consensus.mail import Mail
@@ -250,7 +249,9 @@ async def test_a_node_that_is_preferred_leads(autojump_clock: trio.testing.MockC
         await until(lambda: it[TWO].replicas.groups[1].is_leader)
 
 
-async def trim_and_cut_the_power() -> None:
+async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     config = ReplicasConfig(
         group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, spread_s=1e6
     )
@@ -281,14 +282,26 @@ async def trim_and_cut_the_power() -> None:
             assert work.sent + more.sent == it[node].book.lines
 
 
-async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
+async def trimmed_beyond_the_snapshot() -> int:
+    """Return by how many entries `trim` goes too far, when two follow the newest snapshot."""
+    config = ReplicasConfig(group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1)
+    async with world((ONE,), config=config) as it:
+        group, work = it[ONE].group, Submitter()
+        while group.status().snapshot_index < 10 or (
+            group.status().applied_index < group.status().snapshot_index + 2
+        ):
+            work.submit(it[ONE])
+            await until(work.is_done)
+        group.member.trim()
+        return max(0, group.status().first_index - group.status().snapshot_index)
+
+
+async def test_the_log_keeps_every_entry_after_the_snapshot(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    await trim_and_cut_the_power()
-
-    with mutated("trimmed-too-early"), pytest.raises(ExceptionGroup) as raised:
-        await trim_and_cut_the_power()
-    assert raised.group_contains(BadSnapshot)
+    assert await trimmed_beyond_the_snapshot() == 0
+    with mutated("trimmed-too-early"):
+        assert await trimmed_beyond_the_snapshot() > 0
 
 
 async def test_a_copy_that_is_new_gives_no_warning(
