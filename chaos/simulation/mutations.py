@@ -70,7 +70,6 @@ _VOUCHING: Final = "leveret.consensus.raft.vouching:Vouching."
 _SESSIONS: Final = "leveret.consensus.state.sessions:"
 _QUEUES: Final = "leveret.broker.queues."
 _DISPATCH: Final = "leveret.broker.queues.leader.dispatch:Dispatcher."
-_HANDOVER: Final = "leveret.broker.queues.leader.handover:hand_over"
 _INTAKE: Final = "leveret.broker.queues.intake:Intake."
 _STREAM: Final = "leveret.broker.queues.leader.stream_lead:StreamLead."
 _REPLICATED: Final = "leveret.broker.queues.replicated."
@@ -289,21 +288,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "early-not-undone": Mutation(
         "a member keeps the effect of an early entry that a new leader has replaced",
         Edit(_MEMBER + "work", "self._take_back()", "self.log.begin_again()"),
-        simulator="scene",
-    ),
-    "duplicate-handed-over": Mutation(
-        "a consumer gets a message that the queue then drops as a duplicate",
-        Edit(_HANDOVER, "_is_new(run, state)", "True"),
-        simulator="scene",
-    ),
-    "handover-overtakes": Mutation(
-        "a consumer gets a message while an earlier one is on its way to the log",
-        Edit(_HANDOVER, "log.is_next", "True"),
-        simulator="scene",
-    ),
-    "returned-before-it-came": Mutation(
-        "the leader takes a message back before the log has it",
-        Edit("leveret.broker.queues.leader.chores:Chores.do", "self.is_paused", "False"),
         simulator="scene",
     ),
     "stale-reads": Mutation(

@@ -52,8 +52,6 @@ HEADER = b"\x00\x3c\x00\x00" + bytes(7) + b"\x01" + b"\x00\x00"
 class Group:
     """A consensus group of one, or what its member sees of it while it has no majority."""
 
-    is_next = False
-
     def __init__(self, machine: CatalogMachine | ShardMachine) -> None:
         self._machine = machine
         self.leader: int | None = 1

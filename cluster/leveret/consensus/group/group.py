@@ -96,12 +96,6 @@ class Group(Actor[GroupMessage]):
         return self.member.engine.is_ready
 
     @property
-    def is_next(self) -> bool:
-        """Whether a command that is submitted now is certain to be the next urgent one applied."""
-        member = self.member
-        return member.log.gate.runs_ahead and member.engine.is_ready and member.outbox.is_quiet
-
-    @property
     def term(self) -> int:
         """The Raft term."""
         return self.member.engine.term

@@ -259,11 +259,6 @@ class Outbox:
         return not (self._open or self._pending or self._uncommitted)
 
     @property
-    def is_quiet(self) -> bool:
-        """Whether nothing is on its way, and nothing urgent waits."""
-        return not (self._pending or self._is_urgent)
-
-    @property
     def has_unsent(self) -> bool:
         """Whether there is something for `to_send` to give, now or once less is under way."""
         return (

@@ -81,8 +81,6 @@ class QueueFeatures:
     """At what the queue refuses publishes; None: it does not."""
     looks_into_messages: bool = field(init=False, compare=False, repr=False)
     """Whether a message may have a life of its own here without saying so itself."""
-    is_simple: bool = field(init=False, compare=False, repr=False)
-    """Whether the queue takes every message, and delivers it unchanged to the next consumer."""
 
     def __post_init__(self) -> None:
         """Derive the rest."""
@@ -100,8 +98,6 @@ class QueueFeatures:
         derive("drops_head", is_limited and drops_head)
         derive("publish_limit", None if drops_head else limit)
         derive("looks_into_messages", looks_into_messages)
-        is_special = looks_into_messages or is_limited or self.counts_returns or self.single_active
-        derive("is_simple", not is_special)
 
     @property
     def ends_alone(self) -> bool:

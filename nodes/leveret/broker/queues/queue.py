@@ -29,7 +29,6 @@ from .dead_letters import DeadLetter
 from .features import PLAIN, QueueFeatures
 from .front import Front
 from .intake import Intake
-from .leader.handover import hand_over
 from .leader.lead import Lead
 from .leader.stream_lead import StreamLead, Unfinished
 from .messages import (
@@ -301,11 +300,8 @@ class QueueActor(Actor[QueueMessage]):
     def flush(self) -> None:
         """Submit what the batch brought, and hand out what is ready."""
         if self._desk.incoming:
-            first = self._desk.incoming[0]
-            if len(first.records) > 1 and isinstance(self._lead, Lead):
+            if len(self._desk.incoming[0].records) > 1 and isinstance(self._lead, Lead):
                 self._lead.move_mark_with_publishes()
-            elif self._intake.has_written_consumer and len(self._desk.incoming) == 1:
-                self._hand_over(first)
             self._intake.submit_published()
         if self._desk.settling:
             self._intake.submit_settled(self._lead if isinstance(self._lead, Lead) else None)
@@ -366,13 +362,6 @@ class QueueActor(Actor[QueueMessage]):
             self._early = []  # everybody asks again
             self._take_role()
             self._ask_all_again()
-
-    def _hand_over(self, run: PublishRun) -> None:
-        lead = self._leading()
-        if isinstance(lead, Lead):
-            said = hand_over(run, lead, self._features, self._log, self._desk.consumers)
-            if said is not None:
-                self._front.hand_on(said)
 
     def _buried(self, letter: DeadLetter) -> None:
         if letter.cycles and self._desk.has_cycles(letter.cycles, self._context.now_ms()):

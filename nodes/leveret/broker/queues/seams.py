@@ -50,10 +50,6 @@ class QueueLog(Protocol):
         """Whether that is this node, and it has applied all that came before."""
 
     @property
-    def is_next(self) -> bool:
-        """Whether a command that is submitted now is certain to be the next urgent one applied."""
-
-    @property
     def reign(self) -> int:
         """A number that grows whenever the leader, or what `is_leader` says, may have changed."""
 

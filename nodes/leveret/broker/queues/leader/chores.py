@@ -40,8 +40,6 @@ class Chores:
     def __init__(self) -> None:
         self.waiting: deque[_Chore] = deque()
         """What is left to do."""
-        self.is_paused = False
-        """Nothing is done for now; see `handover`."""
         self._left = PART_MAX
         """Messages that may still be dealt with before the next `go_on`."""
 
@@ -56,7 +54,7 @@ class Chores:
         then: is called behind the last part.
         """
         count = len(sequences)
-        if self.waiting or self.is_paused or count > self._left:
+        if self.waiting or count > self._left:
             self.waiting.append(_Chore(work, sequences, then))
             return
         self._left -= count
@@ -67,7 +65,7 @@ class Chores:
     def go_on(self) -> None:
         """Do the next part."""
         self._left = PART_MAX
-        while self.waiting and self._left > 0 and not self.is_paused:
+        while self.waiting and self._left > 0:
             chore = self.waiting[0]
             part = chore.sequences[chore.done : chore.done + self._left]
             chore.done += len(part)

@@ -21,11 +21,10 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from heapq import heappop, heappush
-from operator import attrgetter
 from typing import Final
 
 from leveret.broker.queues.features import PLAIN, QueueFeatures
-from leveret.broker.queues.replicated.state import Location, QueueState, Range
+from leveret.broker.queues.replicated.state import QueueState, Range
 
 from .alarms import Alarms, first_due
 from .chores import PART_MAX
@@ -498,19 +497,6 @@ class Dispatcher:
         for delivery in self._deliverable():
             return self._hand(holder, delivery)
         return None
-
-    def next_in_turn(self) -> Consumer | None:
-        """Return who would get a new message at once; None if the message would have to wait."""
-        state = self._state
-        if not self.cursor == state.next < state.mark or self._returned_order or self.selections:
-            return None
-        return max(filter(Consumer.room, self._turns), key=attrgetter("priority"), default=None)
-
-    def hand_next(self, consumer: Consumer, size_bytes: int) -> int:
-        """Hand out the message that the log is about to append, and return its number."""
-        coming = Delivery(self.cursor, Location(0, 0, size_bytes), redelivered=False)
-        self._pass_turns(consumer)
-        return self._hand(consumer, coming).sequence
 
     def dispatch(
         self, takes: Callable[[int], bool] = lambda _: True

@@ -174,7 +174,6 @@ class Lead:
         features, dispatcher = self._features, self.dispatcher
         has_lives = dispatcher.has_lives
         now_ms = dispatcher.now_ms = self._log.now_ms()
-        self.chores.is_paused = dispatcher.cursor > self._state.next
         self.chores.go_on()
         if has_lives:
             # What came just now is delivered if it can be, however short it lives.
@@ -214,8 +213,7 @@ class Lead:
             or (self._may_read_ahead and self._read_ahead.next_look_ms is not None)
         ):
             self._look_at_the_clock()
-        has_chores = self.chores.waiting and not self.chores.is_paused
-        if has_chores or dispatcher.is_behind or len(excess) == PART_MAX:
+        if self.chores.waiting or dispatcher.is_behind or len(excess) == PART_MAX:
             self.wake()
 
     @property

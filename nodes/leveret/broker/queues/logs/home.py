@@ -29,7 +29,7 @@ class HomeLog:
     """A transient queue's messages, in the memory of its home node."""
 
     leader: int
-    is_durable = is_next = False
+    is_durable = False
     is_leader = True
     reign = term = 0
 
@@ -145,7 +145,7 @@ class AwayLog:
     the home is overdue, its publisher is released, and the message waits without it.
     """
 
-    is_durable = is_next = False
+    is_durable = False
     is_leader = False
     reign = term = 0
 

@@ -23,10 +23,6 @@ class ReplicatedGroup(Protocol):
         """Whether this node leads, and has applied all that came before its own term."""
 
     @property
-    def is_next(self) -> bool:
-        """Whether a command that is submitted now is certain to be the next urgent one applied."""
-
-    @property
     def is_visited(self) -> bool:
         """Whether this node has no copy of the group."""
 
@@ -103,11 +99,6 @@ class Shard:
     def is_leader(self) -> bool:
         """Whether this node serves the shard's queues."""
         return self._group.is_leader
-
-    @property
-    def is_next(self) -> bool:
-        """See `QueueLog`."""
-        return self._group.is_next
 
     @property
     def term(self) -> int:

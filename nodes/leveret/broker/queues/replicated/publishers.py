@@ -96,11 +96,6 @@ class Publishers:
             self._known.popitem(last=False)
         return new
 
-    def stop(self, publisher: str) -> int:
-        """Return a number from which on all numbers of `publisher` are new."""
-        numbers = self._known.get(publisher)
-        return numbers.bounds[-1] if numbers is not None and numbers.bounds else 0
-
     def to_wire(self) -> list[object]:
         """Return the state as plain values for a snapshot; equal states give equal values."""
         return [
