@@ -69,7 +69,7 @@ _LEADERSHIP: Final = "leveret.consensus.replicas.leadership:Leadership."
 _VOUCHING: Final = "leveret.consensus.raft.vouching:Vouching."
 _SESSIONS: Final = "leveret.consensus.state.sessions:"
 _QUEUES: Final = "leveret.broker.queues."
-_DISPATCH: Final = "leveret.broker.queues.leader.dispatch:Dispatcher."
+_TRACKER: Final = "leveret.broker.queues.leader.tracker:MessageTracker."
 _INTAKE: Final = "leveret.broker.queues.intake:Intake."
 _STREAM: Final = "leveret.broker.queues.leader.stream_lead:StreamLead."
 _REPLICATED: Final = "leveret.broker.queues.replicated."
@@ -309,7 +309,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "what a lost node said to be settling stays so",
         Edit(
             "leveret.broker.queues.leader.lead:Lead.forget_node",
-            "self.dispatcher.lose_node(node)",
+            "self.messages.lose_node(node)",
             "pass",
         ),
         simulator="scene",
@@ -370,7 +370,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "mark-ignored": Mutation(
         "a new leader takes everything for never delivered",
         Edit(
-            _DISPATCH + "__init__",
+            _TRACKER + "__init__",
             "self._suspect_below = min(state.mark, state.next)",
             "self._suspect_below = 0",
         ),
@@ -380,17 +380,17 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "delivered-beyond-the-mark": Mutation(
         "messages are delivered before the mark covers them",
         Edit(
-            _DISPATCH + "_deliverable",
+            _TRACKER + "deliverable",
             "self._pass_to(sequence)",
             "yield Delivery(sequence, location, redelivered=False)\ncontinue",
         ),
-        Edit(_DISPATCH + "_take_fresh", "state.next, state.mark)", "state.next)"),
+        Edit(_TRACKER + "take_fresh", "state.next, state.mark)", "state.next)"),
         simulator="scene",
     ),
     "given-back-unmarked": Mutation(
         "a message that comes back is not marked",
         Edit(
-            _DISPATCH + "_file",
+            _TRACKER + "_file",
             "self._returned[sequence] = delivered or sequence < self._suspect_below",
             "self._returned[sequence] = False",
         ),

@@ -31,7 +31,7 @@ from chaos.simulation.network import Network, Weather
 from chaos.simulation.process import HERE, Process, hold_tasks_of_stopped_processes
 from chaos.simulation.replicas import Ledger, NodeProcess, WatchedReplicas, watched
 from leveret.broker import passwords
-from leveret.broker.queues.leader import dispatch, stream_lead
+from leveret.broker.queues.leader import stream_lead, tracker
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.configuration.protocols import AmqpSection, StreamSection
 from leveret.node.configuration.sections import (
@@ -605,8 +605,8 @@ SMALL: Final[tuple[tuple[object, str, int], ...]] = (
     (passwords, "_SLOW_COST", 2),
     (passwords, "_QUICK_COST", 2),
     # A run has hundreds of messages, and several of these steps should happen in it.
-    (dispatch, "MARK_STEP", 12),
-    (dispatch, "MARK_AHEAD", 6),
+    (tracker, "MARK_STEP", 12),
+    (tracker, "MARK_AHEAD", 6),
     (stream_lead, "RETENTION_STEP", 8),
 )
 """Constants of the product that are smaller here, so that little work reaches what is rare."""

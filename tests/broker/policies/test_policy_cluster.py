@@ -8,7 +8,7 @@ import pytest
 
 from leveret.broker.queues.dead_letters import Reason
 from leveret.broker.queues.features import PLAIN, QueueFeatures
-from leveret.broker.queues.leader.lead import Lead
+from leveret.broker.queues.leader.settler import Settler
 from leveret.broker.queues.messages import FeaturesChanged
 from tests.broker.queue_cluster import Node
 from tests.broker.queues.test_queue_cluster import Chaos, check
@@ -44,17 +44,17 @@ def test_only_what_was_too_much_is_lost_and_nothing_is_stuck(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chaos = PolicyChaos(seed)
-    end = Lead._end
+    end = Settler.end
 
-    def watch(lead: Lead, sequences: Sequence[int], reason: Reason) -> None:
+    def watch(settler: Settler, sequences: Sequence[int], reason: Reason) -> None:
         assert reason == "maxlen"
         for sequence in sequences:
-            location = lead._state.locate(sequence)
+            location = settler._messages.state.locate(sequence)
             if location is not None:
-                entry = lead._log.read(location.entry)
+                entry = settler._log.read(location.entry)
                 chaos.dropped.add(bytes(entry[location.offset :][: location.size]))
-        end(lead, sequences, reason)
+        end(settler, sequences, reason)
 
-    monkeypatch.setattr(Lead, "_end", watch)
+    monkeypatch.setattr(Settler, "end", watch)
 
     check(chaos, dropped=chaos.dropped)

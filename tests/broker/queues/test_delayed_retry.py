@@ -83,14 +83,14 @@ def test_a_new_leader_lets_the_message_wait_on_and_marks_it() -> None:
     other.machine.restore(replica.machine.snapshot())
 
     dispatcher = Dispatcher(other.state, features=QueueFeatures(delayed_retry=RETRY))
-    dispatcher.look(1_050)
+    dispatcher.messages.look(1_050)
     holder = consumer()
     dispatcher.add(holder)
     [(_, first)] = dispatcher.dispatch()
     assert [delivery.sequence for delivery in first] == [2]
-    assert dispatcher.next_alarm_ms == 1_100
+    assert dispatcher.messages.next_alarm_ms == 1_100
 
-    dispatcher.alarms(1_100)
+    dispatcher.messages.alarms(1_100)
     [(_, again)] = dispatcher.dispatch()
     assert [(delivery.sequence, delivery.redelivered) for delivery in again] == [(1, True)]
 

@@ -11,12 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.leader.consumer import WINDOW, Consumer
-from leveret.broker.queues.leader.dispatch import (
-    MARK_STEP,
-    ROUND_BYTES,
-    ROUND_MESSAGE_BYTES,
-    Dispatcher,
-)
+from leveret.broker.queues.leader.dispatch import ROUND_BYTES, ROUND_MESSAGE_BYTES, Dispatcher
+from leveret.broker.queues.leader.tracker import MARK_STEP
 from leveret.broker.queues.replicated.state import QueueState
 
 
@@ -38,11 +34,15 @@ def consumer(
 
 def leave(dispatcher: Dispatcher, consumer: Consumer) -> None:
     dispatcher.remove(consumer)
-    dispatcher.give_back(consumer, list(consumer.held))
+    dispatcher.messages.give_back(consumer, list(consumer.held))
 
 
 def ready(dispatcher: Dispatcher) -> set[int]:
-    return {s for part in dispatcher.ready_parts() for s in dispatcher.ready_among(part)}
+    return {
+        s
+        for part in dispatcher.messages.ready_parts()
+        for s in dispatcher.messages.ready_among(part)
+    }
 
 
 def handed(dispatcher: Dispatcher) -> dict[int, list[int]]:
@@ -69,7 +69,7 @@ def test_the_next_of_many_delayed_messages_are_found_by_a_look_at_few(monkeypatc
     due = array("Q", [5_000 - number for number in range(1_000)])
     state.append(1, 0, array("I", [10] * 1_000), {"due": due})
     dispatcher = new_dispatcher(state)
-    dispatcher.look(0)
+    dispatcher.messages.look(0)
     looked, real = [], QueueState.trait
 
     def trait(*arguments):
@@ -78,7 +78,10 @@ def test_the_next_of_many_delayed_messages_are_found_by_a_look_at_few(monkeypatc
 
     monkeypatch.setattr(QueueState, "trait", trait)
 
-    assert ([1_000, 999], 1_000) == (dispatcher.delayed(2), dispatcher.delayed_count)
+    assert ([1_000, 999], 1_000) == (
+        dispatcher.messages.delayed(2),
+        dispatcher.messages.delayed_count,
+    )
     assert len(looked) < 10
 
 
@@ -87,7 +90,7 @@ def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monk
     state.append(1, 0, array("I", [10] * 1_000), {"due": array("Q", range(5_000, 4_000, -1))})
     dispatcher, taker = new_dispatcher(state), consumer(1)
     dispatcher.add(taker)
-    dispatcher.look(0)
+    dispatcher.messages.look(0)
     assert [] == dispatcher.dispatch()
     walked, real = [], QueueState.live_from
 
@@ -97,7 +100,7 @@ def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monk
             yield found
 
     monkeypatch.setattr(QueueState, "live_from", live_from)
-    dispatcher.alarms(4_002)
+    dispatcher.messages.alarms(4_002)
 
     [(_, deliveries)] = dispatcher.dispatch()
     assert [(999, False), (1_000, False)] == [(one.sequence, one.redelivered) for one in deliveries]
@@ -112,30 +115,30 @@ def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(mon
     }
     state.append(1, 0, array("I", [10] * 1_001), traits)
     dispatcher = new_dispatcher(state)
-    dispatcher.look(0)
+    dispatcher.messages.look(0)
     steps = []
 
     def pop(heap):
         steps.append(1)
         return heappop(heap)
 
-    monkeypatch.setattr("leveret.broker.queues.leader.dispatch.heappop", pop)
+    monkeypatch.setattr("leveret.broker.queues.leader.tracker.heappop", pop)
 
-    assert [1_001] == dispatcher.delayed(100)
+    assert [1_001] == dispatcher.messages.delayed(100)
     assert len(steps) < 10
 
 
 def test_what_was_too_much_does_not_count_while_the_news_of_its_end_is_under_way() -> None:
     state = queue_with(3)
     dispatcher = new_dispatcher(state)
-    dispatcher.change(QueueFeatures(max_length=1))
-    assert [1, 2] == dispatcher.withdraw_excess()
+    dispatcher.messages.change(QueueFeatures(max_length=1))
+    assert [1, 2] == dispatcher.messages.withdraw_excess()
 
     state.settle([(1, 2)])
     state.append(2, 0, array("I", [10] * 2))
 
-    assert 3 == dispatcher.ready
-    assert [3, 4] == dispatcher.withdraw_excess()
+    assert 3 == dispatcher.messages.ready
+    assert [3, 4] == dispatcher.messages.withdraw_excess()
     assert {5} == ready(dispatcher)
 
 
@@ -165,11 +168,11 @@ def test_prefetch_bounds_what_a_consumer_holds_until_it_settles() -> None:
     assert handed(dispatcher) == {1: [1, 2]}
     assert handed(dispatcher) == {}
 
-    dispatcher.release([1])
+    dispatcher.messages.release([1])
 
     assert handed(dispatcher) == {1: [3]}
-    assert dispatcher.unacked == 2
-    assert dispatcher.ready == 2
+    assert dispatcher.messages.unacked == 2
+    assert dispatcher.messages.ready == 2
 
 
 def test_the_highest_priority_with_credit_comes_first() -> None:
@@ -186,7 +189,7 @@ def test_returned_messages_come_first_at_their_places_and_are_marked() -> None:
     dispatcher.add(first)
     handed(dispatcher)
 
-    dispatcher.give_back(first, [3, 1])
+    dispatcher.messages.give_back(first, [3, 1])
 
     deliveries = [(d.sequence, d.redelivered) for _, some in dispatcher.dispatch() for d in some]
     assert deliveries == [(1, True), (3, True)]
@@ -198,7 +201,7 @@ def test_what_the_client_never_saw_returns_unmarked() -> None:
     dispatcher.add(first)
     handed(dispatcher)
 
-    dispatcher.give_back(first, [2], delivered=False)
+    dispatcher.messages.give_back(first, [2], delivered=False)
 
     ((_, (delivery,)),) = dispatcher.dispatch()
     assert (delivery.sequence, delivery.redelivered) == (2, False)
@@ -212,7 +215,7 @@ def test_what_a_client_never_saw_is_marked_for_one_that_has_a_later_message() ->
     dispatcher.add(second)
     assert handed(dispatcher) == {1: [1, 3, 5], 2: [2, 4]}
 
-    dispatcher.give_back(first, [3, 5], delivered=False)
+    dispatcher.messages.give_back(first, [3, 5], delivered=False)
     dispatcher.stop(first)
     second.prefetch = 0
 
@@ -228,9 +231,9 @@ def test_the_next_consumer_goes_on_behind_what_the_last_one_saw() -> None:
     dispatcher.add(last)
     assert handed(dispatcher) == {1: [1, 3], 2: [2, 4]}
     dispatcher.remove(last)
-    dispatcher.settled([(2, 2), (4, 4)])
+    dispatcher.messages.settled([(2, 2), (4, 4)])
     dispatcher.remove(gone)
-    dispatcher.give_back(gone, [1, 3], delivered=False)
+    dispatcher.messages.give_back(gone, [1, 3], delivered=False)
 
     dispatcher.add(consumer(3))
 
@@ -250,8 +253,8 @@ def test_what_two_clients_never_saw_returns_unmarked() -> None:
     dispatcher.add(second)
     assert handed(dispatcher) == {1: [1, 3], 2: [2, 4]}
 
-    dispatcher.give_back(first, [3], delivered=False)
-    dispatcher.give_back(second, [4], delivered=False)
+    dispatcher.messages.give_back(first, [3], delivered=False)
+    dispatcher.messages.give_back(second, [4], delivered=False)
     dispatcher.stop(first)
 
     second.prefetch = 0
@@ -265,7 +268,7 @@ def test_what_came_back_late_and_unseen_is_marked_for_its_own_client_too() -> No
     dispatcher.add(only)
     assert handed(dispatcher) == {1: [1, 2, 3]}
 
-    dispatcher.give_back(only, [2], delivered=False)  # and 3 was seen
+    dispatcher.messages.give_back(only, [2], delivered=False)  # and 3 was seen
 
     ((_, deliveries),) = dispatcher.dispatch()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True)]
@@ -277,11 +280,11 @@ def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again
     dispatcher.add(other)
     assert {1: [1], 2: [2]} == handed(dispatcher)
     dispatcher.remove(stuck)
-    dispatcher.give_back(stuck, [1], delivered=False)
-    dispatcher._state.append(2, 0, array("I", [10]))
+    dispatcher.messages.give_back(stuck, [1], delivered=False)
+    dispatcher.messages.state.append(2, 0, array("I", [10]))
     assert {2: [1, 3]} == handed(dispatcher)
 
-    dispatcher.give_back(other, [1, 3], delivered=False)
+    dispatcher.messages.give_back(other, [1, 3], delivered=False)
 
     [(_, deliveries)] = dispatcher.dispatch()
     assert [(1, True), (3, False)] == [(one.sequence, one.redelivered) for one in deliveries]
@@ -294,8 +297,8 @@ def test_below_the_mark_of_an_earlier_leader_messages_count_as_redelivered() -> 
     ((_, deliveries),) = dispatcher.dispatch()
 
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True)]
-    assert dispatcher.wants_mark()
-    assert dispatcher.next_mark() == 2 + MARK_STEP
+    assert dispatcher.messages.wants_mark()
+    assert dispatcher.messages.next_mark() == 2 + MARK_STEP
 
 
 def test_what_is_published_under_the_next_leader_does_not_count_as_redelivered() -> None:
@@ -315,13 +318,13 @@ def test_what_a_lost_node_released_and_never_settled_is_ready_again() -> None:
     there = Consumer((2, 1), prefetch=0, no_ack=False, exclusive=False)
     dispatcher.add(there)
     assert handed(dispatcher) == {1: [1, 2, 3, 4]}
-    dispatcher.release([1, 2, 3])
-    dispatcher.settled(state.settle([(1, 1)]))
+    dispatcher.messages.release([1, 2, 3])
+    dispatcher.messages.settled(state.settle([(1, 1)]))
 
     leave(dispatcher, there)
-    dispatcher.lose_node(2)
+    dispatcher.messages.lose_node(2)
 
-    assert dispatcher.ready == 3
+    assert dispatcher.messages.ready == 3
     dispatcher.add(consumer(5))
     [(_, deliveries)] = dispatcher.dispatch()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True), (3, True), (4, True)]
@@ -333,16 +336,16 @@ def test_a_settlement_that_comes_after_all_takes_the_message_from_where_it_is() 
     there = Consumer((2, 1), prefetch=0, no_ack=False, exclusive=False)
     dispatcher.add(there)
     assert handed(dispatcher) == {1: [1, 2]}
-    dispatcher.release([1, 2])
+    dispatcher.messages.release([1, 2])
     leave(dispatcher, there)
-    dispatcher.lose_node(2)
+    dispatcher.messages.lose_node(2)
     dispatcher.add(consumer(5, prefetch=1))
     assert handed(dispatcher) == {5: [1]}
 
-    dispatcher.settled(state.settle([(1, 2)]))
+    dispatcher.messages.settled(state.settle([(1, 2)]))
 
-    assert dispatcher.ready == 0
-    assert dispatcher.unacked == 0
+    assert dispatcher.messages.ready == 0
+    assert dispatcher.messages.unacked == 0
 
 
 def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> None:
@@ -350,14 +353,14 @@ def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> Non
     dispatcher = Dispatcher(state)
     first = consumer(1, prefetch=1)
     dispatcher.add(first)
-    dispatcher.claim(first, [2])
+    dispatcher.messages.claim(first, [2])
     # Others had these of the leader before; their settlements were under way.
-    dispatcher.settled(state.settle([(1, 1), (3, MARK_STEP - 1)]))
-    dispatcher.release([2])
+    dispatcher.messages.settled(state.settle([(1, 1), (3, MARK_STEP - 1)]))
+    dispatcher.messages.release([2])
 
     assert handed(dispatcher) == {}
-    assert dispatcher.wants_mark()
-    state.mark = dispatcher.next_mark()
+    assert dispatcher.messages.wants_mark()
+    state.mark = dispatcher.messages.next_mark()
     assert handed(dispatcher) == {1: [MARK_STEP]}
 
 
@@ -365,11 +368,11 @@ def test_a_claim_keeps_a_message_from_others() -> None:
     dispatcher = Dispatcher(queue_with(3))
     old, new = consumer(1), consumer(2)
     dispatcher.add(old, takes_turns=False)
-    dispatcher.claim(old, [2, 99])
+    dispatcher.messages.claim(old, [2, 99])
     dispatcher.add(new)
 
     assert handed(dispatcher) == {2: [1, 3]}
-    assert dispatcher.unacked == 3
+    assert dispatcher.messages.unacked == 3
     leave(dispatcher, old)
     assert handed(dispatcher) == {2: [2]}
 
@@ -390,7 +393,7 @@ def test_a_purge_takes_ready_messages_only() -> None:
     first = consumer(1, prefetch=3)
     dispatcher.add(first)
     handed(dispatcher)
-    dispatcher.give_back(first, [2])
+    dispatcher.messages.give_back(first, [2])
 
     assert ready(dispatcher) == {2, 4, 5, 6}
 
@@ -439,7 +442,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         held = sorted(self.consumers[chosen].held)
         if held:
             some = data.draw(st.lists(st.sampled_from(held), unique=True))
-            self.dispatcher.give_back(self.consumers[chosen], some)
+            self.dispatcher.messages.give_back(self.consumers[chosen], some)
 
     @precondition(lambda self: self.consumers)
     @rule(data=st.data())
@@ -447,13 +450,13 @@ class DispatcherMachine(RuleBasedStateMachine):
         held = sorted({s for c in self.consumers.values() for s in c.held})
         if held:
             some = data.draw(st.lists(st.sampled_from(held), unique=True))
-            self.dispatcher.release(some)
+            self.dispatcher.messages.release(some)
             self.settling.update(some)
 
     @rule()
     def commit(self) -> None:
         killed = self.state.settle([(s, s) for s in self.settling])
-        self.dispatcher.settled(killed)
+        self.dispatcher.messages.settled(killed)
         self.settling.clear()
 
     @precondition(lambda self: self.consumers)
@@ -465,7 +468,7 @@ class DispatcherMachine(RuleBasedStateMachine):
     @rule()
     def lose_link(self) -> None:
         """What was settling is ready again, and may be settled all the same."""
-        self.dispatcher.lose_node(1)
+        self.dispatcher.messages.lose_node(1)
         self.settling.clear()
 
     @rule()
@@ -481,19 +484,19 @@ class DispatcherMachine(RuleBasedStateMachine):
             again = consumer(old.key[1], prefetch=old.prefetch)
             self.consumers[old.key[1]] = again
             self.dispatcher.add(again)
-            self.dispatcher.claim(again, sorted(old.held))
+            self.dispatcher.messages.claim(again, sorted(old.held))
         self.delivered_before = held
 
     @invariant()
     def every_live_message_is_in_one_place(self) -> None:
         held = [s for c in self.consumers.values() for s in c.held]
-        assert len(held) == len(set(held)) == self.dispatcher.unacked
+        assert len(held) == len(set(held)) == self.dispatcher.messages.unacked
         live = {s for s, _ in self.state.live_from(1)}
         free = ready(self.dispatcher)
         assert not free & set(held)
         assert not free & self.settling
         assert live == free | set(held) | self.settling
-        assert len(free) == self.dispatcher.ready
+        assert len(free) == self.dispatcher.messages.ready
 
 
 TestDispatcher = DispatcherMachine.TestCase
@@ -524,7 +527,7 @@ def test_a_consumer_that_leaves_passes_its_turn_on() -> None:
     assert {1: [1]} == handed(dispatcher)
 
     dispatcher.remove(consumers[1])
-    dispatcher._state.append(2, 0, array("I", [10]))
+    dispatcher.messages.state.append(2, 0, array("I", [10]))
 
     assert {3: [2]} == handed(dispatcher)
 
@@ -544,7 +547,7 @@ def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
         state = queue_with(0)
         dispatcher, only = new_dispatcher(state), consumer(1, prefetch=prefetch, no_ack=no_ack)
         if is_one_by_one:
-            dispatcher._take_fresh = lambda _: None
+            dispatcher.messages.take_fresh = lambda *_: None
         dispatcher.add(only)
         for entry, (count, size) in enumerate(batches, 1):
             state.append(entry, 0, array("I", [size] * count))
@@ -554,9 +557,14 @@ def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
         seen: list[object] = []
         for _ in range(4):
             seen += [deliveries for _, deliveries in dispatcher.dispatch()]
-            seen += [dispatcher.ready, dispatcher.unacked, only.newest, only.unwritten_bytes]
+            seen += [
+                dispatcher.messages.ready,
+                dispatcher.messages.unacked,
+                only.newest,
+                only.unwritten_bytes,
+            ]
             dispatcher.written(only, only.unwritten, only.unwritten_bytes)
-            dispatcher.release(list(only.held))
+            dispatcher.messages.release(list(only.held))
         return seen
 
     assert rounds(is_one_by_one=True) == rounds(is_one_by_one=False)

@@ -185,7 +185,7 @@ class Lab(Alone):
                 assert letter.sequence is not None
                 at = letter.sequence
                 self.submit(machine.settle(UID, [(at, at)]), self.replies.append)
-                self.lead.buried(letter)
+                self.lead.burying.came_home(letter)
             if not self.pending and not self.letters:
                 return
             self.apply()
@@ -335,7 +335,7 @@ def test_a_lead_does_as_the_model_says(
         assert model.delivered == lab.delivered
         assert [m.number for m in model.held] == [message for _, message in lab.held]
         assert sorted(model.ended) == sorted(lab.ended)
-        assert len(model.ready(lab.clock_ms)) == lab.lead.dispatcher.ready
+        assert len(model.ready(lab.clock_ms)) == lab.lead.messages.ready
         state = lab.state(UID)
         assert len(model.waiting) + len(model.held) == (0 if state is None else state.live)
         copy = machine.ShardMachine()
@@ -393,7 +393,7 @@ def test_a_letter_of_an_earlier_lead_says_nothing_to_the_next_one() -> None:
     assert [message for _, message in lab.held] == [1]
 
     letter.taken = 0
-    lab.lead.buried(letter)
+    lab.lead.burying.came_home(letter)
     lab.clock_ms += 10_000
     lab.turn()
 

@@ -91,7 +91,11 @@ def test_messages_of_a_consumer_that_left_while_no_leader_was_known_are_ready_ag
     lead = cluster.nodes[1].actor._lead
     assert isinstance(lead, Lead)
     dispatcher = lead.dispatcher
-    assert (2, 0, {}) == (dispatcher.ready, dispatcher.unacked, dispatcher.consumers)
+    assert (2, 0, {}) == (
+        dispatcher.messages.ready,
+        dispatcher.messages.unacked,
+        dispatcher.consumers,
+    )
 
 
 def test_a_request_that_nobody_waits_for_is_not_sent_to_the_next_leader() -> None:

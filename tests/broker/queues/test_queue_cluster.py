@@ -371,7 +371,7 @@ def check(chaos: Chaos, *, dropped: AbstractSet[bytes] = frozenset()) -> None:
     assert cluster.leader is not None
     lead = cluster.nodes[cluster.leader].actor._lead
     assert isinstance(lead, Lead)
-    assert (0, 0) == (lead.dispatcher.ready, lead.dispatcher.unacked)
+    assert (0, 0) == (lead.messages.ready, lead.messages.unacked)
     there = {(c.node.node, c.consumer.number): c for c in cluster.clients if not c.is_gone}
     assert lead.dispatcher.consumers.keys() <= there.keys()
     for key, consumer in lead.dispatcher.consumers.items():

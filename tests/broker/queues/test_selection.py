@@ -32,7 +32,7 @@ class Queue:
         self.entries[first] = memoryview(array("I", range(first, first + count)).tobytes())
         traits = {"priority": array("B", [priority] * count)} if priority else {}
         self.state.append(first, 0, array("I", [4] * count), traits)
-        self.dispatcher.look(0)
+        self.dispatcher.messages.look(0)
 
     def consume(self, divisor: int, prefetch: int = 0, priority: int = 0) -> Consumer:
         """Add a consumer; with the divisor 1 it has no selector."""
@@ -49,18 +49,20 @@ class Queue:
         self.dispatcher.add(made)
         if divisor > 1:
             source = b"%d" % divisor
-            made.selection = self.dispatcher.selections.join(source, wants, self.entries.get)
+            made.selection = self.dispatcher.messages.selections.join(
+                source, wants, self.entries.get
+            )
         self.divisors[made] = divisor
         return made
 
     def leave(self, consumer: Consumer) -> None:
         del self.divisors[consumer]
         self.dispatcher.remove(consumer)
-        self.dispatcher.give_back(consumer, list(consumer.held))
+        self.dispatcher.messages.give_back(consumer, list(consumer.held))
 
     def acknowledge(self, sequences: list[int]) -> None:
-        self.dispatcher.release(sequences)
-        self.dispatcher.settled(self.state.settle((one, one) for one in sequences))
+        self.dispatcher.messages.release(sequences)
+        self.dispatcher.messages.settled(self.state.settle((one, one) for one in sequences))
 
     def dispatch(self) -> dict[Consumer, list[tuple[int, bool]]]:
         """Hand out all that there is, and move the mark as a lead does."""
@@ -71,8 +73,8 @@ class Queue:
                 found.setdefault(consumer, []).extend(
                     (one.sequence, one.redelivered) for one in deliveries
                 )
-            if self.dispatcher.wants_mark():
-                self.state.mark = self.dispatcher.next_mark()
+            if self.dispatcher.messages.wants_mark():
+                self.state.mark = self.dispatcher.messages.next_mark()
             elif not self.dispatcher.is_round_over:
                 return found
 
@@ -134,7 +136,7 @@ def test_a_long_backlog_is_searched_once_and_in_parts() -> None:
 
     assert [20_002] == list(choosy.held)
     assert 20_003 + 1 == queue.tests.total()  # the match that came back was tested twice
-    assert 20_002 < queue.dispatcher.unseen_from
+    assert 20_002 < queue.dispatcher.messages.unseen_from
 
 
 def test_nothing_is_searched_for_a_consumer_without_room() -> None:
@@ -173,14 +175,14 @@ def test_random_histories_follow_the_model(
                 queue.leave(consumer)
                 ready |= {one: ranks[one] for one in held}
             case "return" if consumer is not None:
-                queue.dispatcher.give_back(consumer, some)
+                queue.dispatcher.messages.give_back(consumer, some)
                 ready |= {one: ranks[one] for one in some}
             case "ack":
                 queue.acknowledge(some)
             case "expire" if ready:
                 gone = chance.choice(sorted(ready))
                 del ready[gone]
-                queue.dispatcher.withdraw([gone])
+                queue.dispatcher.messages.withdraw([gone])
                 queue.acknowledge([gone])
 
         found = queue.dispatch()
@@ -190,8 +192,8 @@ def test_random_histories_follow_the_model(
             seen.add(sequence)
             del ready[sequence]
         in_order = sorted(ready, key=lambda one: (ready[one], one))
-        assert in_order == list(queue.dispatcher.in_order())
-        assert len(ready) == queue.dispatcher.ready
+        assert in_order == list(queue.dispatcher.messages.in_order())
+        assert len(ready) == queue.dispatcher.messages.ready
         for one, divisor in queue.divisors.items():
             got = [(ranks[sequence], sequence) for sequence, _ in found.get(one, [])]
             left = [(ranks[sequence], sequence) for sequence in in_order if sequence % divisor == 0]

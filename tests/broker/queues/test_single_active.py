@@ -103,7 +103,7 @@ class Exclusion(RuleBasedStateMachine):
     def go(self, data: st.DataObject) -> None:
         gone = data.draw(st.sampled_from(self.there))
         self.dispatcher.remove(gone)
-        self.dispatcher.give_back(gone, list(gone.held))
+        self.dispatcher.messages.give_back(gone, list(gone.held))
         self.unmarked.pop(gone, None)
 
     @rule()
@@ -118,9 +118,9 @@ class Exclusion(RuleBasedStateMachine):
     def settle(self, data: st.DataObject) -> None:
         held = sorted(s for c in self.there for s in c.held)
         sequence = data.draw(st.sampled_from(held))
-        self.dispatcher.release([sequence])
-        self.dispatcher._state.settle([(sequence, sequence)])
-        self.dispatcher.settled([(sequence, sequence)])
+        self.dispatcher.messages.release([sequence])
+        self.dispatcher.messages.state.settle([(sequence, sequence)])
+        self.dispatcher.messages.settled([(sequence, sequence)])
 
     @invariant()
     def one_has_unmarked_messages(self) -> None:

@@ -152,14 +152,14 @@ class Intake:
             tell(self._ref, GoOn())
 
         # No client hears of it; should it be lost with this node, the messages come again.
-        ended = (lambda _: None) if lead is None else lead.ends(sequences)
+        ended = (lambda _: None) if lead is None else lead.settler.ends(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
         self._log.submit(command, ended, self.features.durability.deferred)
 
     def submit_confirmed(self, settle: ConfirmedSettle, lead: Lead | None) -> None:
         """Have the log end messages at once, and report the outcome when the disks have it."""
         sequences = settle.sequences
-        ended = None if lead is None else lead.ends(sequences)
+        ended = None if lead is None else lead.settler.ends(sequences)
 
         def applied(reply: object) -> None:
             if ended is not None:

@@ -387,7 +387,7 @@ class QueueActor(Actor[QueueMessage]):
         if not (isinstance(self._lead, Lead) and letter.buried_by is self._lead.burying):
             self._desk.letters = max(self._desk.letters - 1, 0)
         if isinstance(self._lead, Lead):
-            self._lead.buried(letter)
+            self._lead.burying.came_home(letter)
 
     def _reject(self, message: Reject) -> None:
         if self._features.dead_letter_exchange is None:
@@ -535,17 +535,7 @@ class QueueActor(Actor[QueueMessage]):
                 self._serve(node, said)
 
     def _new_lead(self) -> Lead | StreamLead:
-        if self._features.stream is not None:
-            return StreamLead(
-                self.uid,
-                self._features,
-                log=self._log,
-                context=self._context,
-                ref=self.ref,
-                hand_on=self._front.hand_on,
-                answer=self._front.answered,
-            )
-        return Lead(
+        return (Lead if self._features.stream is None else StreamLead)(
             self.uid,
             self._features,
             log=self._log,

@@ -51,7 +51,7 @@ class Succession:
         if isinstance(former, Lead):
             self._ended_term = former.term
             self._words = [
-                protocol.Unseen(former.term, former.dispatcher.unseen_from),
+                protocol.Unseen(former.term, former.messages.unseen_from),
                 protocol.Served(sorted({node for node, _ in former.dispatcher.consumers})),
             ]
             self._desk.letters += former.burying.under_way

@@ -181,9 +181,9 @@ class _Moving:
         self._destination = destination
         self._chosen = chosen
         self._action = action
-        self._marks = {sequence: lead.dispatcher.is_redelivered(sequence) for sequence in chosen}
+        self._marks = {sequence: lead.messages.is_redelivered(sequence) for sequence in chosen}
         self._delayed: set[int] = set()
-        self._departure = lead.departure(chosen, to=destination.uid)
+        self._departure = lead.settler.departure(chosen, to=destination.uid)
 
     def begin(self) -> None:
         lead, destination = self._lead, self._destination
@@ -254,10 +254,10 @@ class _Moving:
         lead = self._lead
         lead.is_acting = False
         rest = [s for s in self._chosen if lead.state.locate(s) is not None]
-        lead.dispatcher.delay(self._delayed.intersection(rest))
+        lead.messages.delay(self._delayed.intersection(rest))
         for was_delivered in (False, True):
             back = [s for s in rest if self._marks[s] == was_delivered and s not in self._delayed]
-            lead.dispatcher.bring_back(back, delivered=was_delivered)
+            lead.messages.bring_back(back, delivered=was_delivered)
         lead.wake()
         return len(rest)
 
@@ -284,8 +284,8 @@ def resume(lead: Lead) -> None:
             def done(_: int | None) -> None:
                 lead.is_acting = False
                 rest = [s for s in left if state.locate(s) is not None]
-                lead.dispatcher.delay(delayed.intersection(rest))
-                lead.dispatcher.bring_back((s for s in rest if s not in delayed), delivered=False)
+                lead.messages.delay(delayed.intersection(rest))
+                lead.messages.bring_back((s for s in rest if s not in delayed), delivered=False)
                 lead.wake()
 
             _publish(lead, destination, numbered, done, number)
@@ -300,11 +300,11 @@ def _with_origins(lead: Lead, after: int) -> Iterator[tuple[int, str | None]]:
     and no more than one action may move.
     """
     size = 0
-    looked = lead.dispatcher.looked
+    looked = lead.messages.looked
     for sequence, location in islice(lead.state.live_from(after + 1), MOVE_MAX):
         if sequence >= looked:
             return  # it may be delayed
-        if lead.dispatcher.is_delayed(sequence) or not lead.dispatcher.is_ready(sequence):
+        if lead.messages.is_delayed(sequence) or not lead.messages.is_ready(sequence):
             yield sequence, None
             continue
         if size and size + location.size > MOVE_BYTES_MAX:
@@ -317,7 +317,7 @@ def _with_origins(lead: Lead, after: int) -> Iterator[tuple[int, str | None]]:
 
 def _choose(lead: Lead, count: int, choice: Choice) -> list[int]:
     lead.note_lives()
-    ready: Iterable[int] = lead.dispatcher.in_order()
+    ready: Iterable[int] = lead.messages.in_order()
     if choice.sequences is not None:
         ready = pick(lead, choice.sequences)
     elif choice.origin is not None:

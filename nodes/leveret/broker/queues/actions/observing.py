@@ -36,7 +36,7 @@ class Observe(LeadAction[Moment]):
     def carry_out(self, lead: Lead) -> None:
         """Answer at once."""
         lead.note_lives()
-        state, dispatcher = lead.state, lead.dispatcher
+        state, dispatcher, messages = lead.state, lead.dispatcher, lead.messages
         consumers = dispatcher.consumers.values()
         full = [one for one in consumers if not one.room()]
         at_limit = [one for one in full if one.paused or 0 < one.prefetch <= len(one.held)]
@@ -46,8 +46,8 @@ class Observe(LeadAction[Moment]):
                 arrived=state.next - 1,
                 left=state.next - 1 - state.live,
                 is_paused=state.is_paused,
-                ready=dispatcher.ready,
-                delayed=dispatcher.delayed_count,
+                ready=messages.ready,
+                delayed=messages.delayed_count,
                 held=lead.unacked,
                 consumers=dispatcher.active,
                 unread=len(full) - len(at_limit),

@@ -75,11 +75,11 @@ class CancelDelayed(LeadAction[int]):
             Busy
         """
         lead.note_lives()
-        dispatcher = lead.dispatcher
+        messages = lead.messages
         if self._sequence is None:
-            chosen = dispatcher.delayed(CANCEL_MAX)
+            chosen = messages.delayed(CANCEL_MAX)
         else:
-            chosen = [self._sequence] if dispatcher.is_delayed(self._sequence) else []
+            chosen = [self._sequence] if messages.is_delayed(self._sequence) else []
         if not chosen:
             self.reply(0)
             return
@@ -109,20 +109,20 @@ class Discard(LeadAction[int]):
 def pick(lead: Lead, sequences: Iterable[int]) -> list[int]:
     """Return in their order those messages that are there and that nobody holds."""
     lead.note_lives()
-    dispatcher, state = lead.dispatcher, lead.state
+    messages, state = lead.messages, lead.state
     return [
         sequence
         for sequence in sorted(set(sequences))
         if state.locate(sequence) is not None
-        and (dispatcher.is_delayed(sequence) or dispatcher.is_ready(sequence))
+        and (messages.is_delayed(sequence) or messages.is_ready(sequence))
     ]
 
 
 def withdraw(lead: Lead, sequences: Iterable[int]) -> set[int]:
     """Take messages out whose end is on its way; return those that were delayed."""
-    delayed = set(filter(lead.dispatcher.is_delayed, sequences))
-    lead.dispatcher.withdraw_delayed(delayed)
-    lead.dispatcher.withdraw(sequence for sequence in sequences if sequence not in delayed)
+    delayed = set(filter(lead.messages.is_delayed, sequences))
+    lead.messages.withdraw_delayed(delayed)
+    lead.messages.withdraw(sequence for sequence in sequences if sequence not in delayed)
     return delayed
 
 
@@ -131,7 +131,7 @@ def _end(lead: Lead, chosen: Sequence[int], action: LeadAction[int]) -> None:
         action.fail(Busy())
         return
     withdraw(lead, chosen)
-    departure = lead.departure(chosen)
+    departure = lead.settler.departure(chosen)
 
     def held(number: int, _: int) -> None:
         lead.submit(machine.cancel(lead.uid, number, to_ranges(chosen)), ended)

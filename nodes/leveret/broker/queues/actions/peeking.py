@@ -63,7 +63,7 @@ class Peek(LeadAction["list[Peeked]"]):
         """Answer at once."""
         lead.note_lives()
         if self._only_delayed:
-            first_due = lead.dispatcher.delayed(self._offset + self._count)
+            first_due = lead.messages.delayed(self._offset + self._count)
             chosen = list(enumerate(first_due))[self._offset :]
         else:
             first = lead.state.nth_live(self._offset)
@@ -100,21 +100,21 @@ class Peek(LeadAction["list[Peeked]"]):
 
 def look_at(lead: Lead, position: int, sequence: int, body_bytes: int) -> Peeked | None:
     """Return a message of a queue with its state; None if it has left."""
-    state, dispatcher = lead.state, lead.dispatcher
+    state, messages = lead.state, lead.messages
     location = state.locate(sequence)
     if location is None:
         return None
-    holder = dispatcher.holder(sequence)
+    holder = messages.holder(sequence)
     place: Place = "leaving"
     if holder is not None:
         place = "unacknowledged"
-    elif dispatcher.is_delayed(sequence):
+    elif messages.is_delayed(sequence):
         place = "delayed"
-    elif dispatcher.is_ready(sequence):
+    elif messages.is_ready(sequence):
         place = "ready"
     record = Record(lead.record(location))
     return described(position, sequence, place, record, body_bytes)._replace(
-        redelivered=dispatcher.is_redelivered(sequence),
+        redelivered=messages.is_redelivered(sequence),
         returns=state.returns.get(sequence, 0),
         due_ms=state.trait("due", sequence) if place == "delayed" else 0,
         expires_ms=state.trait("deadline", sequence),
@@ -154,9 +154,9 @@ class Waiting(LeadAction[tuple[int, list[int]]]):
     def carry_out(self, lead: Lead) -> None:
         """Answer at once; times are in milliseconds since 1970."""
         lead.note_lives()
-        first = lead.dispatcher.delayed(self._count)
+        first = lead.messages.delayed(self._count)
         times = [lead.state.trait("due", sequence) for sequence in first]
-        self.reply((lead.dispatcher.delayed_count, times))
+        self.reply((lead.messages.delayed_count, times))
 
     def carry_out_on_stream(self, lead: StreamLead) -> None:
         """Nothing of a stream is delayed."""

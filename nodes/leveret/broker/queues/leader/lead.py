@@ -1,63 +1,54 @@
-"""The leader's side of a queue: who gets what, and what ends without being acknowledged.
+"""The leader of a queue, which exists as long as this node leads the queue.
 
-It lives as long as this node leads the queue.  What it decides goes through the log: a message
-that expires, is too many or was given back too often is first taken out of its place, then
-buried (published to the dead-letter exchange, if there is one), and settled when that is done.
-Should this node die on the way, the next leader begins again: a dead letter may come twice, and
-none is lost.
+It handles the requests of all nodes, follows the log, and runs the timers. Its parts do the rest:
+
+tracker     knows which messages are ready, held, delayed or settling
+dispatch    chooses the consumer for each ready message
+deliverer   reads the messages and sends them
+settler     drops, dead-letters and purges messages
 """
 
 from __future__ import annotations
 
 from functools import partial
-from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from leveret.actors import tell
-from leveret.amqp.delivery import with_header
-from leveret.amqp.fields import Long
 from leveret.broker.publishing.lag import BACKLOG, Lag
 from leveret.broker.queues import protocol
-from leveret.broker.queues.dead_letters import DeadLetter
 from leveret.broker.queues.messages import GoOn
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.ranges import parts_of, to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.seams import read_record
 
-from .annotations import Annotations
-from .burying import Burying
 from .chores import PART_MAX, AlarmClock, Chores, Returns
-from .consumer import Consumer, ConsumerKey, Delivery
+from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
-from .departures import Departure
+from .deliverer import Deliverer
 from .dispatch import Dispatcher
 from .lifetime import Lifetime
-from .limits import Measuring, Sparing
-from .outlet import Outlet, read_records
-from .purging import purge
+from .limits import Measuring
+from .outlet import Outlet
 from .read_ahead import ReadAhead
+from .settler import Settler
 from .single_active import RECALL_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from leveret.actors import Ref
-    from leveret.broker.queues.dead_letters import Reason
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.messages import ForLead
     from leveret.broker.queues.replicated.state import Location
     from leveret.broker.queues.seams import Destination, QueueContext, QueueLog
-    from leveret.consensus import Durability
     from leveret.storage import DamagedEntry
 
-    from .outlet import Answer, HandOn, Parcel
-
-COUNT_HEADER: Final = "x-delivery-count"
+    from .outlet import Answer, HandOn
 
 
 class Lead:
-    """See the module."""
+    """Serves one queue that isn't a stream."""
 
     def __init__(
         self,
@@ -87,36 +78,26 @@ class Lead:
         self._state_known = state is not None
         self._state = QueueState(uid) if state is None else state
         self.dispatcher = Dispatcher(self._state, features=features)
-        self.dispatcher.look(log.now_ms())
+        self.messages = self.dispatcher.messages
+        self.messages.look(log.now_ms())
         self.lag = Lag()
         self._read_ahead = ReadAhead(self.dispatcher, self._outlet)
         self._may_read_ahead = False
         """A consumer of another node wanted to: only then is there anything to ask of it."""
-        self._marking = False
-        """A move of the mark is on its way through the log."""
-        self._after_mark: list[Callable[[], None]] = []
-        self._annotations = Annotations(log, context)
-        self.burying = Burying(
-            self._state,
-            features,
-            queue_log=log,
-            context=context,
-            ref=ref,
-            drop=self._drop,
-            annotations=self._annotations,
+        self.settler = Settler(self.messages, log, context, ref)
+        self.burying, self._annotations = self.settler.burying, self.settler.annotations
+        self._deliverer = Deliverer(
+            self.dispatcher, self.settler, self._outlet, self._read_ahead, log=log, ref=ref
         )
         if features.single_active and self._state.mark > 1:  # somebody may have been active
             self.dispatcher.single.recall_until_ms = log.now_ms() + RECALL_MS
         self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
         self.lifetime = Lifetime(uid, features, self.dispatcher, log=log, context=context)
-        self._sparing = Sparing(uid, log)
         self._measuring = Measuring(uid, log)
         if features.max_length_bytes is not None:
             self._measuring.begin(self._state)
         self._alarm = AlarmClock(context, ref)
         self.chores = Chores()
-        self._gets: list[Callable[[], None]] = []
-        """What was asked for and waits until nothing is left to do."""
         self._returns = Returns()
         self._claims: dict[ConsumerKey, list[int]] = {}
         """What consumers hold that are about to attach."""
@@ -136,14 +117,14 @@ class Lead:
     @property
     def is_idle(self) -> bool:
         """Whether it has no consumers, and will do nothing by itself."""
-        has_work = self.is_acting or self.is_busy or self.dispatcher.has_lives
+        has_work = self.is_acting or self.is_busy or self.messages.has_lives
         return not (has_work or self.dispatcher.consumers or self._features.ends_alone)
 
     @property
     def unacked(self) -> int:
         """Messages that consumers hold."""
         ahead = self._read_ahead.count if self._may_read_ahead else 0
-        return self.dispatcher.unacked - ahead
+        return self.messages.unacked - ahead
 
     def applied(self, effects: Iterable[machine.Effect]) -> None:
         """Follow what the log applied."""
@@ -151,58 +132,54 @@ class Lead:
             state = self._log.state(self.uid)
             if state is not None:
                 self._state = state
-                self.dispatcher.adopt(state)
+                self.messages.adopt(state)
                 self.burying.adopt(state)
                 self._state_known = True
         for effect in effects:
             if isinstance(effect, machine.Settled):
-                self.dispatcher.settled(effect.ranges)
+                self.messages.settled(effect.ranges)
                 if self._annotations.recent:
                     self._annotations.settled(effect.ranges)
             elif isinstance(effect, machine.Marked):
-                self._marking = False
-                waiting, self._after_mark = self._after_mark, []
-                # If there is another leader, who waits asks that one.
-                for go_on in waiting if self.is_current else ():
-                    go_on()
+                self._deliverer.on_marked(is_leader=self.is_current)
         if self._features.drops_head and self.is_current:
             # The limit counts for what came before anybody sees it who asks later in this batch.
             self.flush()
 
     def flush(self) -> None:
         """Hand out what is ready, and end what is at its end."""
-        features, dispatcher = self._features, self.dispatcher
-        has_lives = dispatcher.has_lives
-        now_ms = dispatcher.now_ms = self._log.now_ms()
+        features, dispatcher, messages = self._features, self.dispatcher, self.messages
+        has_lives = messages.has_lives
+        now_ms = messages.now_ms = self._log.now_ms()
         self.chores.go_on()
         if has_lives:
             # What came just now is delivered if it can be, however short it lives.
-            self._end(dispatcher.alarms(now_ms), "expired")
-            dispatcher.look(now_ms)
+            self.settler.end(messages.alarms(now_ms), "expired")
+            messages.look(now_ms)
         if self._timeouts.next_look_ms is not None:
             self._time_out(now_ms)
         if self._may_read_ahead:
             self._read_ahead.look(now_ms, is_allowed=not has_lives and features.limit is None)
         if not self.is_busy:
-            gets, self._gets = self._gets, []
+            gets, self._deliverer.gets = self._deliverer.gets, []
             for get in gets:
                 get()
-            self._dispatch()
+            self._deliverer.dispatch()
             if has_lives:
-                self._end(dispatcher.alarms(now_ms), "expired")
+                self.settler.end(messages.alarms(now_ms), "expired")
         # The cursor doesn't show the consumers' pace if messages are dropped or skipped.
-        is_cut = has_lives or features.drops_head or dispatcher.selections
-        if not is_cut and self._state.next - dispatcher.cursor > BACKLOG and dispatcher.active:
-            self.lag.look(self._state.next, dispatcher.cursor)
+        is_cut = has_lives or features.drops_head or messages.selections
+        if not is_cut and self._state.next - messages.cursor > BACKLOG and dispatcher.active:
+            self.lag.look(self._state.next, messages.cursor)
         elif self.lag.is_behind:
             self.lag.end()
         if features.max_length_bytes is not None:
             self._measuring.go_on(self._state)
-        excess = dispatcher.withdraw_excess() if features.drops_head else ()
+        excess = messages.withdraw_excess() if features.drops_head else ()
         if excess:
-            self._end(excess, "maxlen")
-        if features.publish_limit is not None:
-            self._spare()
+            self.settler.end(excess, "maxlen")
+        if features.publish_limit is not None and self._state_known:
+            self.settler.spare()
         if (
             has_lives
             or features.expires_ms is not None
@@ -213,7 +190,7 @@ class Lead:
             or (self._may_read_ahead and self._read_ahead.next_look_ms is not None)
         ):
             self._look_at_the_clock()
-        if self.chores.waiting or dispatcher.is_behind or len(excess) == PART_MAX:
+        if self.chores.waiting or messages.is_behind or len(excess) == PART_MAX:
             self.wake()
 
     @property
@@ -221,14 +198,14 @@ class Lead:
         """Whether something is to be done with messages before any is handed out."""
         return (
             bool(self.chores.waiting or self._claims)
-            or self.dispatcher.is_behind
+            or self.messages.is_behind
             or (self._may_read_ahead and self._read_ahead.is_recalling)
         )
 
     def note_lives(self) -> None:
-        """See that the dispatcher knows which messages are delayed, also those of just now."""
-        if self.dispatcher.has_lives:
-            self.dispatcher.look(self._log.now_ms())
+        """See that the tracker knows which messages are delayed, also those of just now."""
+        if self.messages.has_lives:
+            self.messages.look(self._log.now_ms())
 
     def change(self, features: QueueFeatures) -> None:
         """Go by other features from now on; `flush` follows.
@@ -239,7 +216,7 @@ class Lead:
         if features.max_length_bytes is not None and self._features.max_length_bytes is None:
             self._measuring.begin(self._state)
         self._features = self.lifetime.features = features
-        self.dispatcher.change(features)
+        self.messages.change(features)
         self.lifetime.used_ms = now_ms = self._log.now_ms()
         consumers = self.dispatcher.consumers.values()
         self._timeouts.change(features.consumer_timeout_ms, consumers, now_ms)
@@ -253,51 +230,7 @@ class Lead:
         """Note that a node that was congested may take deliveries now; `flush` follows."""
         self._outlet.ask_again()
 
-    # Ends
-
-    def buried(self, letter: DeadLetter) -> None:
-        """Note that a dead letter came home, stored or refused."""
-        self.burying.came_home(letter)
-
-    def _end(self, sequences: Sequence[int], reason: Reason) -> None:
-        """Bury messages that are withdrawn, or drop them if the queue does not bury."""
-        if not sequences:
-            return
-        if self._features.dead_letter_exchange is None:
-            if self.uid not in self._context.recorder.quiet:
-                self.departure(sequences).report("dropped", reason)
-            self._drop(sequences)
-        else:
-            self.burying.bury(sequences, reason)
-
-    def departure(self, sequences: Iterable[int], *, to: int | None = None) -> Departure:
-        """Prepare to trace that messages leave this queue, perhaps `to` another one."""
-        if to is not None:
-            self._context.recorder.follow(self.uid, to)
-        return Departure(self._state, self._log, self._context.recorder, sequences)
-
-    def _drop(self, sequences: Sequence[int], durability: Durability | None = None) -> None:
-        command = machine.settle(self.uid, to_ranges(sequences))
-        self._log.submit(command, self.ends(sequences), durability or self._features.durability)
-
-    def ends(self, sequences: Sequence[int]) -> Callable[[object], None]:
-        """Note that messages end by the next command; return what to call when it is applied."""
-        return _nothing if self._features.publish_limit is None else self._sparing.ends(sequences)
-
-    def _returned(self, sequences: Iterable[int]) -> None:
-        """Make messages whose return is counted ready again, but for those that had enough."""
-        limit = self._features.delivery_limit
-        enough: list[int] = []
-        back: list[int] = []
-        for sequence in sequences:
-            if self._state.lives(sequence):
-                had_enough = limit is not None and self._state.returns.get(sequence, 0) > limit
-                (enough if had_enough else back).append(sequence)
-        self._end([s for s in enough if self.dispatcher.is_settling(s)], "delivery_limit")
-        now_ms = self._log.now_ms()
-        waiting = [s for s in back if self._state.trait("due", s) > now_ms]
-        self.dispatcher.delay(waiting)
-        self.dispatcher.bring_back(back, delivered=True)
+    # Returns and timers
 
     def _give_back(
         self, consumer: Consumer, sequences: Iterable[int], *, delivered: bool, failed: bool = False
@@ -307,7 +240,7 @@ class Lead:
         if retry is not None and not retry.is_for(failed=failed):
             retry = None
         if delivered and (self._features.counts_returns or retry is not None):
-            taken = self.dispatcher.take_back(consumer, sequences, returns=True)
+            taken = self.messages.take_back(consumer, sequences, returns=True)
             if taken:
                 self._returns.submitted()
                 self._log.submit(
@@ -315,7 +248,7 @@ class Lead:
                     partial(self._return_applied, taken),
                 )
         else:
-            self.dispatcher.give_back(consumer, sequences, delivered=delivered)
+            self.messages.give_back(consumer, sequences, delivered=delivered)
 
     def _return_applied(self, sequences: Sequence[int], _: object) -> None:
         """Go on where the log has counted a return.
@@ -324,26 +257,14 @@ class Lead:
         hands again.
         """
         if self.is_current:
-            self.chores.do(self._returned, sequences, self._returns.applied)
+            self.chores.do(self.settler.returned, sequences, self._returns.applied)
             self.wake()
-
-    def _spare(self) -> None:
-        """Tell all replicas how much of the queue does not count for its limit."""
-        if not self._state_known:
-            return
-        state, dispatcher, ending = self._state, self.dispatcher, self._sparing.ending
-        kept, kept_bytes = self.burying.kept
-        body_bytes = 0
-        if self._features.max_length_bytes is not None:
-            body_bytes = dispatcher.other_bytes(without=ending) - kept_bytes
-        count = state.live - dispatcher.ready - kept - len(ending)
-        self._sparing.tell(state, count, body_bytes)
 
     def _look_at_the_clock(self) -> None:
         """Do what it is time for, and have this lead woken when there is more."""
         now_ms = self._log.now_ms()
         times = [
-            self.dispatcher.next_alarm_ms,
+            self.messages.next_alarm_ms,
             self._timeouts.next_look_ms,
             self._read_ahead.next_look_ms,
             self.burying.look(now_ms),
@@ -369,65 +290,17 @@ class Lead:
 
     # Deliveries
 
-    def _dispatch(self) -> None:
-        if self._state.is_paused:
-            self._read_ahead.recall()
-            return
-        dropped: list[int] = []
-        for consumer, deliveries in self.dispatcher.dispatch(self._outlet.takes):
-            if consumer.no_ack:
-                dropped += [delivery.sequence for delivery in deliveries]
-            self._outlet.deliver(consumer, deliveries, partial(self._parcel, consumer))
-        if self.dispatcher.is_round_over or (self._gets and not self._marking):
-            self.wake()
-        if dropped:
-            self._drop(dropped, self._features.durability.deferred)
-        for consumer in self.dispatcher.single.news() if self._features.single_active else ():
-            news = protocol.Active(consumer.activated)
-            self._outlet.reply(consumer.key[0], consumer.attachment, news)
-        if self.dispatcher.wants_mark() and self.dispatcher.active:
-            self._move_mark()
-
     def _dispatch_first(self) -> None:
         """Serve the consumers that wait for messages before anybody else looks at these."""
         if self.dispatcher.active and not self.is_busy:
-            self._dispatch()
+            self._deliverer.dispatch()
 
     def move_mark_with_publishes(self) -> None:
         """Move the mark a bit sooner if it can share their log entry, which saves a sync."""
-        if self.is_current and self.dispatcher.active and self.dispatcher.wants_mark(soon=True):
-            self._move_mark()
+        if self.is_current and self.dispatcher.active and self.messages.wants_mark(soon=True):
+            self._deliverer.move_mark()
 
-    def _move_mark(self) -> None:
-        if not self._marking:
-            self._marking = True
-            self._log.submit(machine.mark(self.uid, self.dispatcher.next_mark()), _nothing)
-
-    def _parcel(self, consumer: Consumer, deliveries: Sequence[Delivery]) -> Parcel:
-        """Return the numbers of deliveries, their flags, and the messages as the client sees them.
-
-        What these are larger than stored counts as unwritten, too.
-        """
-        records = self._records(deliveries)
-        if self._features.counts_returns or self._state.notes or self._annotations.recent:
-            stored = sum(delivery.location.size for delivery in deliveries)
-            consumer.unwritten_bytes += sum(map(len, records)) - stored
-        return (
-            list(map(_sequence_of, deliveries)),
-            list(map(_redelivered_of, deliveries)),
-            records,
-        )
-
-    def _records(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
-        records = read_records(self._log, deliveries)
-        if self._state.notes or self._annotations.recent:
-            merged = partial(self._annotations.merged, self._state)
-            records = list(map(merged, map(_sequence_of, deliveries), records))
-        if self._features.counts_returns:
-            for at, delivery in enumerate(deliveries):
-                count = self._state.returns.get(delivery.sequence, 0)
-                records[at] = with_header(records[at], COUNT_HEADER, Long(count))
-        return records
+    # For the actions of operators
 
     def submit(self, command: bytes, done: Callable[[object], None]) -> None:
         """Have the log apply a command about this queue."""
@@ -455,7 +328,7 @@ class Lead:
         """Note that consumers of `node` settled these messages; the log says so later."""
         if self._may_read_ahead:
             self._read_ahead.settled(node, len(sequences))
-        self.chores.do(self.dispatcher.release, sequences)
+        self.chores.do(self.messages.release, sequences)
 
     def serve(self, node: int, said: protocol.ToLeader) -> None:
         """Do what the queue's actor on `node` asks."""
@@ -478,9 +351,9 @@ class Lead:
             case protocol.Reject():
                 consumer = self.dispatcher.consumers.get((node, said.consumer))
                 if consumer is not None:
-                    self.chores.do(partial(self._reject, consumer), said.sequences)
+                    self.chores.do(partial(self.settler.reject, consumer), said.sequences)
             case protocol.Rejected():
-                self.chores.do(self._reject_ready, said.sequences)
+                self.chores.do(self.settler.reject_ready, said.sequences)
             case protocol.Annotate():
                 self.chores.do(partial(self._annotate, node, said), said.sequences)
             case protocol.Claim():
@@ -506,15 +379,17 @@ class Lead:
                 # A client that cancelled the last consumer must not find the queue any more, and
                 # another one must find the messages.
                 done = partial(self._outlet.reply, node, said.request, protocol.Done())
-                self._once_back(partial(self.lifetime.consumer_left, was_active, lambda _: done()))
+                self._deliverer.once_back(
+                    partial(self.lifetime.consumer_left, was_active, lambda _: done())
+                )
             case protocol.Attach():
-                self.lifetime.used_ms = self.dispatcher.now_ms = self._log.now_ms()
+                self.lifetime.used_ms = self.messages.now_ms = self._log.now_ms()
                 self._attach(node, said)
             case protocol.Get():
                 self._freshen()
                 holder = self._holder((node, said.consumer), no_ack=said.no_ack)
                 take = partial(self._take, holder, said.request)
-                self._returns.then(partial(self._once_back, take))
+                self._returns.then(partial(self._deliverer.once_back, take))
             case protocol.Known():
                 known = set(said.consumers)
                 for key in [k for k in self._claims if k[0] == node and k[1] not in known]:
@@ -523,7 +398,7 @@ class Lead:
                     if consumer.key[1] not in known:
                         self._remove(consumer)
             case protocol.Unseen() if said.term == self.follows:
-                self.dispatcher.believe(said.unseen_from)
+                self.messages.believe(said.unseen_from)
             case protocol.Count():
                 self._freshen()
                 self._dispatch_first()
@@ -531,22 +406,15 @@ class Lead:
             case protocol.Purge():
                 self._freshen()
                 self._dispatch_first()
-                do = partial(self._purge, node, said.request)
-                self._returns.then(partial(self._once_back, do))
-
-    def _once_back(self, do: Callable[[], None]) -> None:
-        """Do something as soon as nothing is read ahead."""
-        if self._read_ahead.recall():
-            self._gets.append(do)
-        else:
-            do()
+                purge = partial(self._purge, node, said.request)
+                self._returns.then(partial(self._deliverer.once_back, purge))
 
     def _freshen(self) -> None:
         """Note that the queue is used, and let nothing be seen that has expired."""
-        now_ms = self.lifetime.used_ms = self.dispatcher.now_ms = self._log.now_ms()
-        if self.dispatcher.has_lives and not self.dispatcher.is_behind:
-            self.dispatcher.look(now_ms)
-            self._end(self.dispatcher.alarms(now_ms), "expired")
+        now_ms = self.lifetime.used_ms = self.messages.now_ms = self._log.now_ms()
+        if self.messages.has_lives and not self.messages.is_behind:
+            self.messages.look(now_ms)
+            self.settler.end(self.messages.alarms(now_ms), "expired")
 
     def _attach(self, node: int, said: protocol.Attach) -> None:
         key = node, said.consumer
@@ -559,7 +427,7 @@ class Lead:
             self.dispatcher.has_exclusive() or (said.exclusive and refuses_exclusive)
         ):
             if known is not None:
-                self.chores.do(partial(self.dispatcher.give_back, known), list(known.held))
+                self.chores.do(partial(self.messages.give_back, known), list(known.held))
             self._outlet.reply(node, said.request, protocol.InUse())
             return
         consumer = Consumer(
@@ -574,32 +442,32 @@ class Lead:
             default_timeout_ms=said.default_timeout_ms,
         )
         if isinstance(said, protocol.Select) and said.takes_turns:
-            wants, selections = self._context.selector(said.selector), self.dispatcher.selections
+            wants, selections = self._context.selector(said.selector), self.messages.selections
             consumer.selection = selections.join(said.selector, wants, self._log.read)
-        self._timeouts.came(consumer, self.dispatcher.now_ms)
+        self._timeouts.came(consumer, self.messages.now_ms)
         self.dispatcher.add(consumer, takes_turns=said.takes_turns)
-        self.chores.do(partial(self.dispatcher.claim, consumer), claims)
+        self.chores.do(partial(self.messages.claim, consumer), claims)
         if known is not None:  # what its channel does not have any more
-            self.chores.do(partial(self.dispatcher.give_back, known), list(known.held))
+            self.chores.do(partial(self.messages.give_back, known), list(known.held))
         done = partial(self._outlet.reply, node, said.request, protocol.Done())
-        if self.dispatcher.ready and self.dispatcher.wants_mark():
+        if self.messages.ready and self.messages.wants_mark():
             # A client may expect what is there to follow consume-ok at once.
-            self._move_mark()
-            self._after_mark.append(done)
+            self._deliverer.move_mark(done)
         else:
             done()
 
     def _count(self, node: int, said: protocol.Count) -> None:
-        lead = self.dispatcher
-        ready = lead.ready + self._read_ahead.count
+        ready = self.messages.ready + self._read_ahead.count
         if isinstance(said, protocol.CountMatches):
-            consumer = lead.consumers.get((node, said.consumer))
+            consumer = self.dispatcher.consumers.get((node, said.consumer))
             if consumer is not None and consumer.selection is not None:
-                if not self._state.is_paused and (consumer.selection.is_searching or self._marking):
-                    self._gets.append(partial(self._count, node, said))
+                if not self._state.is_paused and (
+                    consumer.selection.is_searching or self._deliverer.marking
+                ):
+                    self._deliverer.gets.append(partial(self._count, node, said))
                     return
-                ready = sum(map(lead.is_ready, consumer.selection.matches))
-        counts = protocol.QueueCounts(ready, self.unacked, lead.active)
+                ready = sum(map(self.messages.is_ready, consumer.selection.matches))
+        counts = protocol.QueueCounts(ready, self.unacked, self.dispatcher.active)
         self._outlet.reply(node, said.request, counts)
 
     def _holder(self, key: ConsumerKey, *, no_ack: bool) -> Consumer:
@@ -615,36 +483,26 @@ class Lead:
         if self.dispatcher.consumers.get(key) is not holder:
             return  # its channel has gone, or asks anew, while this waited
         if self.is_busy:
-            self._gets.append(partial(self._take, holder, request))
+            self._deliverer.gets.append(partial(self._take, holder, request))
             return
         self._dispatch_first()
-        delivery = None if self._state.is_paused else self.dispatcher.take(holder)
+        delivery = None if self._state.is_paused else self.messages.take(holder)
         if delivery is not None:
             self.dispatcher.written(holder, 1, delivery.location.size)
-            (record,) = self._records((delivery,))
+            (record,) = self._deliverer.records((delivery,))
             if no_ack:  # behind the reading: a log may forget at once what is settled
-                self._drop((delivery.sequence,))
-            ready = self.dispatcher.ready
+                self.settler.drop((delivery.sequence,))
+            ready = self.messages.ready
             got = protocol.Got(delivery.sequence, delivery.redelivered, record, ready)
             self._outlet.reply(key[0], request, got)
-        elif self.dispatcher.ready and not self._state.is_paused:
-            self._move_mark()
-            self._after_mark.append(lambda: self._take(holder, request))
+        elif self.messages.ready and not self._state.is_paused:
+            self._deliverer.move_mark(partial(self._take, holder, request))
         else:
             self._outlet.reply(key[0], request, protocol.Empty())
 
     def _purge(self, node: int, request: int) -> None:
-        def drop(sequences: Sequence[int]) -> None:
-            self.departure(sequences).report("purged")
-            self._drop(sequences)
-
-        purge(
-            self.dispatcher,
-            self.chores,
-            drop=drop,
-            after_log=partial(self._log.submit, machine.settle(self.uid, ())),
-            answer=lambda count: self._outlet.reply(node, request, protocol.Purged(count)),
-        )
+        reply = partial(self._outlet.reply, node, request)
+        self.settler.purge(self.chores, lambda count: reply(protocol.Purged(count)))
 
     def _annotate(self, node: int, said: protocol.Annotate, sequences: Iterable[int]) -> None:
         consumer = self.dispatcher.consumers.get((node, said.consumer))
@@ -652,14 +510,6 @@ class Lead:
         if consumer is not None:
             held = [sequence for sequence in sequences if sequence in consumer.held]
             self._annotations.add(self._state, held, said.headers, offset)
-
-    def _reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
-        self._end(self.dispatcher.take_back(consumer, sequences, returns=False), "rejected")
-
-    def _reject_ready(self, sequences: Sequence[int]) -> None:
-        ready = self.dispatcher.ready_among(list(dict.fromkeys(sequences)))
-        self.dispatcher.withdraw(ready)
-        self._end(ready, "rejected")
 
     def _remove(self, consumer: Consumer | None) -> None:
         if consumer is not None:
@@ -671,9 +521,9 @@ class Lead:
                 # Any of them may have been seen, but not all: the last ones count as no return.
                 count = len(held) - consumer.beyond
                 self.chores.do(back, held[:count])
-                self.chores.do(partial(self.dispatcher.give_back, consumer), held[count:])
+                self.chores.do(partial(self.messages.give_back, consumer), held[count:])
             else:
-                unseen = partial(self.dispatcher.give_back, consumer, delivered=False)
+                unseen = partial(self.messages.give_back, consumer, delivered=False)
                 self.chores.do(unseen, [s for s in held if s not in seen])
                 self.chores.do(back, [s for s in held if s in seen])
             self.lifetime.consumer_left(was_active)
@@ -685,11 +535,4 @@ class Lead:
         with self.lifetime.in_doubt():
             for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
                 self._remove(consumer)
-        self.dispatcher.lose_node(node)
-
-
-_sequence_of, _redelivered_of = attrgetter("sequence"), attrgetter("redelivered")
-
-
-def _nothing(_: object) -> None:
-    pass
+        self.messages.lose_node(node)

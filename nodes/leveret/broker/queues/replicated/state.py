@@ -1,7 +1,7 @@
 """The replicated state of one queue: which messages live, and where their bytes are.
 
 Rule: everything here is a pure function of the log.  Who holds a message, in which order
-consumers are served, what was written to a socket: all of that is the dispatcher's soft state.
+consumers are served, what was written to a socket: all of that is the leader's soft state.
 
 A message is known by its sequence number, counted from 1 in each queue and never reused.
 Its bytes stay in the log entry that brought it; memory holds 17 bytes a message, in columns
