@@ -153,7 +153,7 @@ async def attack_for(given: argparse.Namespace, ports: dict[str, int]) -> list[t
 
 def start(folder: Path, count: int) -> tuple[list[nodes.LeveretProcess], dict[str, int]]:
     """Start nodes, and return them with the ports of the first."""
-    settings = ["node.memory_watermark=600MB"]
+    settings = ["node.memory_watermark=600MB", "mqtt.websocket=true", "stomp.websocket=true"]
     started = (
         nodes.members(folder, count=count, settings=settings)
         if count > 1

@@ -6,6 +6,7 @@ import base64
 import os
 import zlib
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 import trio
@@ -109,3 +110,39 @@ async def test_websocket_messages_are_small_until_a_user_has_logged_in(port: int
 
     assert (b"\x88", 1009) == (closed[:1], int.from_bytes(closed[2:4], "big"))
     assert [b"\x82\x04\x20\x02\0\0", b"\x82\x04\x40\x02\0\x07"] == [connack, puback]
+
+
+@pytest.mark.parametrize("passes", range(0, 12, 2))
+async def test_data_during_a_refused_websocket_handshake_is_no_error(
+    passes: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with broker(settings={"management.listen": "127.0.0.1:0"}) as here:
+        port = int(here.management_urls[0].rstrip("/").rpartition(":")[2])
+        async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+            await stream.send_all(UPGRADE)
+            for _ in range(passes):
+                await trio.lowlevel.checkpoint()
+            with suppress(trio.BrokenResourceError):
+                await stream.send_all(frame(b"early"))
+                assert (await read_all(stream)).count(b"HTTP/1.1 ") <= 1
+
+    assert [] == [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+@pytest.mark.parametrize(
+    ("request_bytes", "status"),
+    [
+        (UPGRADE.replace(b"permessage-deflate", b"\xff"), b"400"),
+        (UPGRADE.replace(b"Version: 13", b"Version: 1"), b"400"),
+        (b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nHTTP2-Settings: a\r\n\r\n", b"101"),
+    ],
+    ids=["not ASCII", "old WebSocket", "HTTP/2 settings"],
+)
+async def test_a_malformed_upgrade_ends_the_connection_without_an_error(
+    port: int, request_bytes: bytes, status: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        await stream.send_all(request_bytes)
+        assert status == (await read_all(stream)).split()[1]
+
+    assert [] == [record for record in caplog.records if record.levelname == "ERROR"]

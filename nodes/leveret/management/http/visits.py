@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from http import HTTPStatus
 from typing import Any, Final, cast
 
@@ -17,7 +17,8 @@ import h11
 import trio
 import wsproto.events
 from hypercorn.config import Config
-from hypercorn.protocol.h11 import H11Protocol
+from hypercorn.events import Closed, Event
+from hypercorn.protocol.h11 import H11Protocol, H11WSConnection
 from hypercorn.protocol.ws_stream import FrameTooLargeError, WebsocketBuffer
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
@@ -124,7 +125,7 @@ class Visit:
 
         await self._app(scope, hear, say)
         if not is_read:
-            self._scope.cancel()  # nobody would ever take the rest of the body
+            self.abort()  # nobody would ever take the rest of the body
 
     def _read_little(self, stream: trio.abc.Stream) -> None:
         """Have Hypercorn read small parts until the user is known: it holds several."""
@@ -134,6 +135,10 @@ class Visit:
             return await receive(STRANGERS_PART_BYTES if self._settings.is_stranger else max_bytes)
 
         stream.receive_some = receive_some  # type: ignore[method-assign]
+
+    def abort(self) -> None:
+        """End the connection, and cancel the requests that are running on it."""
+        self._scope.cancel()
 
     def welcome(self) -> None:
         """Give the client the limits of a user."""
@@ -210,7 +215,16 @@ class _Spoken(H11Protocol):
                 headers=event.headers,
                 reason=HTTPStatus(event.status_code).phrase,
             )
-        await super()._send_h11_event(event)
+        if not isinstance(self.connection, H11WSConnection):
+            await super()._send_h11_event(event)
+            return
+        # If data arrives during a WebSocket handshake, both Hypercorn and the application answer.
+        # The first answer counts, and a refusal ends the connection.
+        with suppress(h11.LocalProtocolError):
+            await super()._send_h11_event(event)
+            if not isinstance(event, h11.EndOfMessage):
+                return
+        await self.send(Closed())
 
 
 class _Server(TCPServer):
@@ -220,4 +234,17 @@ class _Server(TCPServer):
         # Hypercorn has no hook for choosing the class. Nothing has been read or written so far.
         if type(self.protocol.protocol) is H11Protocol:
             self.protocol.protocol.__class__ = _Spoken
-        await super()._read_data()
+        try:
+            await super()._read_data()
+        except Exception as error:  # noqa: BLE001 - our application runs in other tasks
+            # Hypercorn fails on some malformed requests, such as a header that isn't ASCII.
+            log.debug("a client sent a malformed HTTP request", extra={"reason": repr(error)})
+            if isinstance(self.protocol.protocol, H11Protocol):
+                with suppress(h11.LocalProtocolError):
+                    await self.protocol.protocol._send_error_response(400)  # noqa: SLF001
+            cast("Visit", self.app).abort()
+
+    async def protocol_send(self, event: Event) -> None:
+        """Send data, unless another task is already closing the connection."""
+        with suppress(trio.BusyResourceError):
+            await super().protocol_send(event)
