@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from .queues.messages import LocalConsumer
     from .queues.protocol import OnLink
     from .queues.queue import QueueMessage
+    from .queues.replicated.chunks import Sender
     from .queues.replicated.machine import Effect
     from .queues.replicated.state import QueueState
     from .queues.retiring import Watched
@@ -80,7 +81,7 @@ class Directory:
         timers: Timers,
         wall_clock_ms: Callable[[], int],
         compile_selector: Callable[[bytes, Callable[[], int]], Selector],
-        record_of: Callable[[str, bytes, str | None], bytes],
+        record_of: Callable[[str, bytes, str | None, Sender], bytes],
         parks_dead_letters: bool = False,
         durability: str = "synced",
         trace_bytes: int = 0,
@@ -350,9 +351,11 @@ class Directory:
         """Whether so much is on its way to a node that deliveries should wait."""
         return self._links.congested(NodeId(node))
 
-    def record_of(self, stream: str, message: bytes, filter_value: str | None) -> bytes:
+    def record_of(
+        self, stream: str, message: bytes, filter_value: str | None, sender: Sender
+    ) -> bytes:
         """Return the stored form of a message that was published with the stream protocol."""
-        return self._record_of(stream, message, filter_value)
+        return self._record_of(stream, message, filter_value, sender)
 
     def now_ms(self) -> int:
         """Return the wall clock's time."""

@@ -50,16 +50,6 @@ CHANGED = {
     ("stream header", "stomp", "header persistent"): None,
     ("mqtt bare", "stomp", "header persistent"): None,
 }
-# Nobody has checked the user-id of a stream publisher, and RabbitMQ passes it on all the same.
-for published in ("stream properties", "stream batch"):
-    CHANGED |= {
-        (published, "1.0", "property 1"): None,
-        (published, "1.0", "annotation x-unverified-user-id"): "str 'guest'",
-        (published, "0-9-1", "user_id"): None,
-        (published, "0-9-1", "header x-unverified-user-id"): "str 'guest'",
-        (published, "stomp", "header user-id"): None,
-        (published, "stomp", "header x-unverified-user-id"): "str 'guest'",
-    }
 
 
 @pytest.fixture(scope="module")

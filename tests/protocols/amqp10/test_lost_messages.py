@@ -74,7 +74,9 @@ def test_large_properties_arrive_as_they_were_sent(sections: dict[str, object]) 
 
 
 def test_a_stored_message_whose_properties_are_too_large_keeps_its_body() -> None:
-    record = Record(record_of("s", message(b"body", application={"k": "v" * 200_000}), None))
+    record = Record(
+        record_of("s", message(b"body", application={"k": "v" * 200_000}), None, b"guest")
+    )
 
     assert b"body" == record.body
     assert "larger than" in Properties.decode(record.header).headers[CONVERSION_ERROR]

@@ -56,8 +56,9 @@ BODY = section(0x75, b"body")
 
 
 @pytest.mark.parametrize("sent", [BOSS + BODY, BODY + BOSS, CLERK + BOSS + BODY, BOSS])
-def test_the_user_that_a_stream_client_names_is_marked_as_unverified(sent):
-    record = record_of("s", sent, "eu")
+@pytest.mark.parametrize("sender", [b"clerk", False])
+def test_another_user_that_a_stream_client_names_is_marked_as_unverified(sent, sender):
+    record = record_of("s", sent, "eu", sender)
     properties = Properties.decode(Record(record).header)
 
     assert (None, "boss") == (properties.user_id, properties.headers[UNVERIFIED_USER])
@@ -66,4 +67,15 @@ def test_the_user_that_a_stream_client_names_is_marked_as_unverified(sent):
 
 
 def test_the_other_properties_of_a_stream_client_stay():
-    assert "to" == fields_of(record_of("s", BOSS + BODY, None))["p", "to"]
+    assert "to" == fields_of(record_of("s", BOSS + BODY, None, b"guest"))["p", "to"]
+
+
+@pytest.mark.parametrize("sender", [b"boss", True])
+def test_a_stream_client_may_name_itself_and_an_impersonator_anybody(sender):
+    assert b"boss" == fields_of(record_of("s", BOSS + BODY, None, sender))["p", "user_id"]
+
+
+def test_a_first_section_of_a_stream_client_cannot_hide_behind_a_second():
+    record = record_of("s", BOSS + CLERK + BODY, None, b"clerk")
+
+    assert b"boss" not in octets_of(record, redelivered=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import msgpack
 import pytest
 import trio
 from trio.testing import MockClock
@@ -11,6 +12,7 @@ from trio.testing import MockClock
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.leader.unpacking import Batch, Unreadable
+from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.client import connect
 from leveret.protocols.amqp10.messages import section, sections
 from leveret.protocols.amqp10.values import Symbol, decode
@@ -125,7 +127,7 @@ def test_sections_become_properties_and_headers() -> None:
         + section(DATA, b"hare")
     )
 
-    record = Record(record_of("s", message, "eu"))
+    record = Record(record_of("s", message, "eu", b"guest"))
 
     found = Properties.decode(record.header)
     assert (b"hare", "", "s") == (record.body, record.exchange, record.routing_key)
@@ -146,7 +148,7 @@ def test_sections_become_properties_and_headers() -> None:
     ],
 )
 def test_any_bytes_make_a_message(message: bytes, body: bytes) -> None:
-    assert body == Record(record_of("s", message, None)).body
+    assert body == Record(record_of("s", message, None, b"guest")).body
 
 
 def unpack_batch(entry: memoryview) -> list[bytes]:
@@ -165,3 +167,25 @@ def test_a_batch_is_unpacked_only_as_far_as_it_is_sound() -> None:
     assert [b"a"] == unpack_batch(memoryview(understated))
     assert [b"a"] == unpack_batch(memoryview(batch([b"a", b"bc"])[:-1]))
     assert [] == unpack_batch(memoryview(zipped[:11] + b"no gzip"))
+
+
+async def test_consumers_get_a_user_id_only_if_it_is_that_of_the_publisher(
+    autojump_clock: MockClock, three: Cluster
+) -> None:
+    client = await with_stream(three)
+    messages = [section(PROPERTIES, [None, name]) for name in (b"guest", b"boss")]
+    await send(client, *messages)
+    await client.publish(0, [3], [batch(messages, 1)])
+
+    found = [message.properties for message in await consumed(three.urls[2])]
+
+    assert ["guest", None] * 2 == [one.user_id for one in found]
+    assert [None, "boss"] * 2 == [one.headers.get("x-unverified-user-id") for one in found]
+
+
+@pytest.mark.parametrize("stored", [["eu", None], [None, "eu", None]])
+def test_a_chunk_of_an_earlier_version_has_no_sender(stored: list[str | None]) -> None:
+    trailer = memoryview(msgpack.packb(stored))
+    chunk = StoredChunk(1, 2, 2, 0, 0, 0, len(trailer), 0, 0)
+
+    assert (False, ["eu", None]) == chunk.sender_and_values(trailer)

@@ -81,7 +81,7 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
         state = log.machine.queues.get(UID)
         if state is None:
             continue
-        reader = Unpacking(log, lambda message, _: message)
+        reader = Unpacking(log, lambda message, *_: message)
         found = trio.run(read_all, reader, state)
         assert list(enumerate((body for part in parts for body in part), first)) == found
         assert (first, len(found), first + len(found)) == (state.first, state.live, state.next)

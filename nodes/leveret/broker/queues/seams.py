@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from .features import QueueFeatures
     from .messages import LocalConsumer
     from .protocol import OnLink
+    from .replicated.chunks import Sender
     from .replicated.state import Location, QueueState
 
     Selector = Callable[[memoryview], bool]
@@ -147,7 +148,9 @@ class QueueContext(Protocol):
     def selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer; only the consumer's protocol can read it."""
 
-    def record_of(self, stream: str, message: bytes, filter_value: str | None) -> bytes:
+    def record_of(
+        self, stream: str, message: bytes, filter_value: str | None, sender: Sender
+    ) -> bytes:
         """Return the stored form of a message that was published with the stream protocol."""
 
     def now_ms(self) -> int:

@@ -15,12 +15,14 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX, cut_shortstr
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.leader.filters import VALUE_HEADER
+from leveret.broker.queues.replicated.chunks import Sender
 from leveret.protocols.amqp10.errors import Failure
 from leveret.protocols.amqp10.messages import PROPERTIES, Converted, converted, section, sections
 from leveret.protocols.amqp10.values import Reader, Symbol
 
 UNVERIFIED_USER: Final = "x-unverified-user-id"
-"""The header for a `user-id`: a chunk is stored unread, and doesn't say who published it."""
+"""The header for a `user-id` that isn't the publisher's. Chunks are stored unread, so it can't
+be refused."""
 
 _ANNOTATIONS: Final = 0x72
 _DATA: Final = 0x75
@@ -29,11 +31,11 @@ _PERSISTENT: Final = Properties(delivery_mode=2)
 _Section = tuple[int, int, int, int]
 
 
-def record_of(stream: str, message: bytes, filter_value: str | None) -> bytes:
+def record_of(stream: str, message: bytes, filter_value: str | None, sender: Sender) -> bytes:
     """Return the stored form of a message. If it isn't AMQP 1.0, all its bytes are the body."""
     found = _converted(message)
     added = {VALUE_HEADER: filter_value} if filter_value else {}
-    if found.user_id is not None:
+    if found.user_id is not None and sender is not True and found.user_id != sender:
         added[UNVERIFIED_USER] = found.user_id.decode(errors="replace")
         found = _converted(_without_user_id(message))
     header = found.header

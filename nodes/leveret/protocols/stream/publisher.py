@@ -102,6 +102,7 @@ class Publisher:
             reference=self.reference,
             ids=ids if self.reference else b"",
             values=[value for frame in gathered for value in frame.values],
+            sender=self._host.rights.impersonates() or self._host.user.encode(),
         )
         self._host.submit(self.queue, command, stored, is_published=True)
 

@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from leveret.broker.clients.rights import Rights
     from leveret.catalog.model import Queue
 
 
 class Host(Protocol):
     """See the module."""
 
+    user: str
+    rights: Rights
     chunk_bytes_max: int
     """Frames are gathered into one chunk up to this size."""
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.messages import ForLead
+    from leveret.broker.queues.replicated.chunks import Sender
     from leveret.broker.queues.seams import QueueContext, QueueLog
     from leveret.broker.stream_arguments import Filter, Start
 
@@ -400,8 +401,10 @@ def _end_of_step(state: QueueState, behind: int) -> int:
     return behind
 
 
-def _convert(context: QueueContext, stream: str, message: bytes, value: str | None) -> bytes:
-    return context.record_of(stream, message, value)
+def _convert(
+    context: QueueContext, stream: str, message: bytes, value: str | None, sender: Sender
+) -> bytes:
+    return context.record_of(stream, message, value, sender)
 
 
 def _nothing(_: object) -> None:

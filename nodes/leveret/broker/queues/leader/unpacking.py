@@ -21,11 +21,12 @@ from leveret.broker.queues.replicated.state import Location
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from leveret.broker.queues.replicated.chunks import Sender
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.broker.queues.seams import QueueLog
 
-    Convert = Callable[[bytes, str | None], bytes]
-    """Makes a stored message from a published one and its filter value."""
+    Convert = Callable[[bytes, str | None, Sender], bytes]
+    """Makes a stored message from a published one, its filter value and its sender."""
 
 UNCOMPRESSED_BYTES_MAX: Final = 64 << 20
 """Of one batch."""
@@ -134,7 +135,8 @@ class Unpacking:
         self, chunk: StoredChunk, start: int, cursor: Cursor
     ) -> Iterator[tuple[int, Location | None]]:
         log_entry = self._log.read(chunk.log_entry)
-        data, values = log_entry[chunk.offset : chunk.offset + chunk.size], chunk.values(log_entry)
+        data = log_entry[chunk.offset : chunk.offset + chunk.size]
+        sender, values = chunk.sender_and_values(log_entry)
         if cursor.chunk != chunk or cursor.sequence > start:
             cursor.chunk, cursor.batch = chunk, None
             cursor.place, cursor.at, cursor.first = 0, 0, chunk.first
@@ -149,7 +151,7 @@ class Unpacking:
                     continue
                 record = self._records.get(sequence)
                 if record is None:
-                    record = self._records[sequence] = self._convert(message, value)
+                    record = self._records[sequence] = self._convert(message, value, sender)
                 del message  # it may be large, and the reader may pause here
                 yield sequence, Location(~sequence, 0, len(record))
             cursor.place, cursor.at = cursor.place + 1, cursor.at + len(entry)

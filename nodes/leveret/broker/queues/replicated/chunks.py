@@ -2,7 +2,8 @@
 
 A chunk contains entries exactly as a client of the stream protocol published them. An entry is a
 message (`>I` size, bytes) or a batch of messages (`BATCH`, bytes), which may be compressed.
-The filter values of the entries, if they have any, follow the entries as a MessagePack array.
+A MessagePack array follows the entries: the chunk's `Sender`, and then each entry's filter value.
+Earlier versions stored no sender, and they read only the end of the array.
 
 The bytes stay in the log entry that brought them. Memory holds one row for each chunk.
 """
@@ -13,7 +14,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from functools import partial
 from struct import Struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgpack
 
@@ -24,6 +25,9 @@ SIZE: Final = Struct(">I")
 BATCH: Final = Struct(">BHII")
 """0x80 + 16 * codec, number of messages, size without compression, size."""
 IS_BATCH: Final = 0x80
+
+Sender: TypeAlias = bytes | bool
+"""The `user-id` that a chunk's messages may have. True allows any, and False allows none."""
 
 _ROW: Final = Struct("<QIHQIIIIQB")
 
@@ -41,7 +45,7 @@ class StoredChunk(NamedTuple):
     size: int
     """Bytes of its entries."""
     values_size: int
-    """Bytes of its filter values."""
+    """Bytes of its sender and filter values."""
     crc: int
     """CRC-32 of its entries."""
     stamp_ms: int
@@ -50,11 +54,16 @@ class StoredChunk(NamedTuple):
 
     def values(self, log_entry: memoryview) -> Sequence[str | None]:
         """Return the filter value of each entry; None for an entry that has no value."""
+        return self.sender_and_values(log_entry)[1]
+
+    def sender_and_values(self, log_entry: memoryview) -> tuple[Sender, Sequence[str | None]]:
+        """Return who published the chunk, and its `values`."""
         if not self.values_size:
-            return (None,) * self.entries
+            return False, (None,) * self.entries
         at = self.offset + self.size
-        values: list[str | None] = msgpack.unpackb(log_entry[at : at + self.values_size])
-        return values[-self.entries :]  # duplicates at the start of the chunk weren't stored
+        items: list[Any] = msgpack.unpackb(log_entry[at : at + self.values_size])
+        sender = items[0] if isinstance(items[0], Sender) else False
+        return sender, items[-self.entries :]  # duplicates at the start weren't stored
 
 
 _new_chunk: Final = partial(tuple.__new__, StoredChunk)

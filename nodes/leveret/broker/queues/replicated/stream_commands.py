@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
-from .chunks import StoredChunk, entries_in
+from .chunks import Sender, StoredChunk, entries_in
 from .stream_state import Member, remember
 
 if TYPE_CHECKING:
@@ -68,13 +68,15 @@ def append(
     reference: str = "",
     ids: bytes = b"",
     values: Sequence[str | None] = (),
+    sender: Sender = False,
 ) -> bytes:
     """Return the command that appends a chunk, without the entries that the stream already has.
 
     parts: the bytes of the chunk's entries, in any number of pieces.
     """
     head = _pack((APPEND, uid, entries, messages, sum(map(len, parts)), crc, reference, ids))
-    return b"".join((_LENGTH.pack(len(head)), head, *parts, _pack(values) if values else b""))
+    trailer = _pack([sender, *(values or [None] * entries)])
+    return b"".join((_LENGTH.pack(len(head)), head, *parts, trailer))
 
 
 def command(operation: int, uid: int, *arguments: object) -> bytes:
