@@ -1,57 +1,75 @@
-"""Commands of `leveret ctl` that are made from the descriptions of operations alone."""
+"""Commands of `leveret ctl`, built from the descriptions of the operations."""
 
 from __future__ import annotations
 
 import inspect
 import json
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal, Protocol, get_args, get_origin
+from collections.abc import Callable, Iterator
+from typing import Any, Literal, get_args, get_origin
 
 import click
 import msgspec
 
 from leveret.management.operations.operation import (
+    CommandHandler,
     Operation,
     Option,
     Secret,
+    Terminal,
     Variant,
     Word,
+    columns_argument,
     option_of,
 )
 from leveret.management.operations.replies import Listed
-
-
-class Terminal(Protocol):
-    """How a command reaches the node that the user chose, and prints its reply."""
-
-    def do(self, operation: Operation[..., Any], **arguments: object) -> Any:  # noqa: ANN401 - any reply
-        """Run an operation on the node, and return its reply."""
-
-    def say(self, reply: object, text: str) -> None:
-        """Print what a change did."""
-
-    def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
-        """Print these columns of a list."""
-
-    def warn_of(self, silent: Sequence[str], so: str) -> None:
-        """Warn that these nodes didn't answer, if there are any."""
-
 
 Connect = Callable[[Callable[..., None]], Callable[..., None]]
 """Adds the options that choose a node to a command, and passes it a `Terminal` as `target`."""
 
 
+class OperationCommand(click.Command):
+    """A command that was built from the description of an operation."""
+
+
 def commands_of(operation: Operation[..., Any], connect: Connect) -> Iterator[click.Command]:
-    """Yield the commands of an operation, if its description says what they print."""
+    """Yield the commands that an operation describes."""
     if operation.said or operation.columns:
         for variant in operation.variants:
             yield _command(operation, variant, connect)
+    for handler in operation.command_handlers:
+        yield handler_command(operation, handler, connect)
 
 
-def help_of(text: str) -> str:
-    """Return a help in which the lines of lists are kept as they are."""
-    return text.replace("\nColumns:", "\n\b\nColumns:").replace("\nExamples:", "\n\b\nExamples:")
+def handler_command(
+    operation: Operation[..., Any], handler: CommandHandler, connect: Connect
+) -> click.Command:
+    """Return the command for a handler, as `Operation.command` describes it."""
+    wanted = inspect.signature(handler.run).parameters
+    takes_all = any(one.kind is one.VAR_KEYWORD for one in wanted.values())
+
+    @connect
+    def run(*, target: Terminal, **arguments: object) -> None:
+        if "reply" in wanted:
+            own = {name: one for name, one in arguments.items() if name in operation.parameters}
+            arguments["reply"] = target.do(operation, **own)
+        handler.run(
+            target, **{name: one for name, one in arguments.items() if takes_all or name in wanted}
+        )
+
+    text = inspect.getdoc(handler.run)
+    name = handler.run.__name__ if text else operation.name.rpartition(" ")[2]
+    command = _build(name, text or operation.help, run)
+    replaced = {*handler.without, *(one.name for one in handler.parameters)}
+    inherited = [one for one in _parameters(operation) if one.name not in replaced]
+    command.params[:0] = [*inherited, *handler.parameters]
+    return command
+
+
+def _build(name: str, text: str, run: Callable[..., None]) -> click.Command:
+    for heading in ("Columns:", "Examples:"):  # \b stops click from wrapping these lists
+        text = text.replace(f"\n{heading}", f"\n\b\n{heading}")
+    return click.command(name, OperationCommand, help=text)(run)
 
 
 def _command(operation: Operation[..., Any], variant: Variant, connect: Connect) -> click.Command:
@@ -70,14 +88,16 @@ def _command(operation: Operation[..., Any], variant: Variant, connect: Connect)
             words = {name: _word(value) for name, value in known.items()}
             target.say(reply, variant.said.format_map(words))
 
-    command = click.command(variant.name, help=help_of(variant.help))(run)
-    made = [found for one in operation.parameters.values() if (found := _made(one))]
+    command = _build(variant.name, variant.help, run)
+    made = _parameters(operation)
     if operation.chooses:
-        (row,) = get_args(operation.reply)
-        choice = click.Choice(row.__struct_fields__)
-        made.append(click.Argument(["columns"], type=choice, nargs=-1, metavar="[COLUMN]..."))
+        made.append(columns_argument(*get_args(operation.reply)))
     command.params[:0] = made
     return command
+
+
+def _parameters(operation: Operation[..., Any]) -> list[click.Parameter]:
+    return [found for one in operation.parameters.values() if (found := _made(one))]
 
 
 def _made(parameter: inspect.Parameter) -> click.Parameter | None:
@@ -85,10 +105,10 @@ def _made(parameter: inspect.Parameter) -> click.Parameter | None:
     option, kind = option_of(parameter), parameter.annotation
     match option:
         case Secret():
-            read = secret(is_new=option.is_new)
+            read = _secret(is_new=option.is_new)
             return click.Argument([parameter.name], required=False, callback=read)
         case Word():
-            return click.Argument([parameter.name], required=False)
+            return click.Argument([parameter.name], required=False, default=parameter.default)
         case Option():
             return _option(parameter, option)
     if parameter.default is not parameter.empty:
@@ -97,17 +117,19 @@ def _made(parameter: inspect.Parameter) -> click.Parameter | None:
         return click.Argument([parameter.name], nargs=-1)
     if kind == dict[str, int]:
         return click.Argument([parameter.name], type=_Numbers())
-    choice = click.Choice(get_args(kind)) if get_origin(kind) is Literal else None
-    return click.Argument([parameter.name], type=choice)
+    if get_origin(kind) is Literal:
+        return click.Argument([parameter.name], type=click.Choice(get_args(kind)))
+    return click.Argument([parameter.name], type=int if kind is int else None)
 
 
 def _option(parameter: inspect.Parameter, option: Option) -> click.Option:
     default = parameter.default if option.default is None else option.default
     names = option.names or (f"--{parameter.name.replace('_', '-')}",)
     is_list = list[str] in get_args(get_args(parameter.annotation)[0])
+    kind = click.IntRange(*option.within) if option.within else _Words() if is_list else None
     return click.Option(
         [parameter.name, *names],
-        type=click.Choice(option.choices) if option.choices else _Words() if is_list else None,
+        type=click.Choice(option.choices) if option.choices else kind,
         default=default,
         is_flag=default is False,
         show_default=default is not False and default not in (None, ""),
@@ -116,7 +138,7 @@ def _option(parameter: inspect.Parameter, option: Option) -> click.Option:
     )
 
 
-def secret(*, is_new: bool) -> Callable[[click.Context, click.Parameter, str | None], str]:
+def _secret(*, is_new: bool) -> Callable[[click.Context, click.Parameter, str | None], str]:
     """Return what gets a password: the argument, what is typed, or what is piped in."""
 
     def read(_: object, __: object, given: str | None) -> str:

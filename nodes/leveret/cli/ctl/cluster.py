@@ -13,12 +13,10 @@ from rich.progress import Progress
 
 from leveret.cli.ask import ask_node, ask_once
 from leveret.cli.ctl.tables import cluster_tables, copies_table, new_console, rebalanced_table
-from leveret.cli.ctl.target import node_options, print_json
+from leveret.cli.ctl.target import Target, command_of, flag, print_json
 from leveret.cli.exits import InternalFailure, NotDone
 from leveret.cli.figures import bytes_text
-from leveret.cli.find import find_node
 from leveret.cli.say import say
-from leveret.management.click_commands import help_of
 from leveret.management.operations.cluster.leadership import cluster_rebalance, cluster_transfer
 from leveret.management.operations.cluster.membership import (
     cluster_add,
@@ -42,6 +40,7 @@ from leveret.management.operations.replies import (
 SUBJECT: Final = "Nodes and cluster"
 LOOK_EVERY_S: Final = 0.5
 GONE_WITHIN_S: Final = 120.0
+YES: Final = flag("--yes", "Do not ask for confirmation.")
 
 
 @click.group()
@@ -58,71 +57,40 @@ def cluster() -> None:
     """  # noqa: D301 - click's mark for lines that are kept as they are
 
 
-@cluster.command("status", help=help_of(cluster_status.help))
-@node_options
-def _status(*, data_dir: Path | None, node_name: str | None, as_json: bool) -> None:
-    folder = find_node(data_dir, node_name, is_any_member=True)
-    reply = ask_once(folder, "cluster status", ClusterStatus)
-    if as_json:
-        print_json(reply)
-    else:
-        cluster_tables(reply)
+@command_of(cluster_status)
+def _status(target: Target, reply: ClusterStatus) -> None:
+    target.report(reply, cluster_tables)
 
 
-@cluster.command("transfer", help=help_of(cluster_transfer.help))
-@click.argument("group", type=int)
-@click.argument("node")
-@node_options
-def _transfer(
-    *, group: int, node: str, data_dir: Path | None, node_name: str | None, as_json: bool
-) -> None:
-    folder = find_node(data_dir, node_name, is_any_member=True)
-    reply = ask_once(folder, "cluster transfer", Transferred, group=group, node=node)
-    if as_json:
-        print_json(reply)
-    elif reply.before == reply.now:
-        say(f"node {reply.now} is already the leader of group {reply.group}")
-    else:
-        say(f"node {reply.now} leads group {reply.group}; before, it was node {reply.before}")
+@command_of(cluster_transfer)
+def _transfer(target: Target, reply: Transferred) -> None:
+    text = f"node {reply.now} leads group {reply.group}; before, it was node {reply.before}"
+    if reply.before == reply.now:
+        text = f"node {reply.now} is already the leader of group {reply.group}"
+    target.say(reply, text)
 
 
-@cluster.command("rebalance", help=help_of(cluster_rebalance.help))
-@click.option("--plan", is_flag=True, help="Only show which groups have to move.")
-@click.option(
-    "--pause", is_flag=True, help="Keep all replicas where they are, until you use --resume."
+@command_of(
+    cluster_rebalance,
+    flag("--plan", "Only show which groups have to move."),
+    flag("--pause", "Keep all replicas where they are, until you use --resume."),
+    flag("--resume", "Let the nodes move replicas again."),
 )
-@click.option("--resume", is_flag=True, help="Let the nodes move replicas again.")
-@node_options
-def _rebalance(
-    *,
-    plan: bool,
-    pause: bool,
-    resume: bool,
-    data_dir: Path | None,
-    node_name: str | None,
-    as_json: bool,
-) -> None:
-    folder = find_node(data_dir, node_name, is_any_member=True)
+def _rebalance(target: Target, *, plan: bool, pause: bool, resume: bool) -> None:
+    folder = target.any_folder()
     if pause or resume:
         if pause and resume:
             raise click.UsageError("--pause and --resume cannot be used together")
         ask_once(folder, "cluster pause_copies", object, is_paused=pause)
-        if not as_json:
+        if not target.as_json:
             say("nodes no longer move replicas" if pause else "nodes can move replicas again")
         return
     if plan:
-        moves = ask_once(folder, "cluster copies", list[CopiesMove])
-        if as_json:
-            print_json(moves)
-        else:
-            copies_table(moves)
+        target.report(ask_once(folder, "cluster copies", list[CopiesMove]), copies_table)
         return
-    trio.run(partial(_until_placed, folder, is_quiet=as_json))
+    trio.run(partial(_until_placed, folder, is_quiet=target.as_json))
     reply = ask_once(folder, "cluster rebalance", Rebalanced)
-    if as_json:
-        print_json(reply)
-    else:
-        rebalanced_table(reply)
+    target.report(reply, rebalanced_table)
     if reply.failed:
         first = reply.failed[0]
         raise NotDone(
@@ -131,21 +99,11 @@ def _rebalance(
         )
 
 
-@cluster.command("remove", help=help_of(cluster_remove.help))
-@click.argument("node")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--no-wait", is_flag=True, help="Do not wait until the node has left all groups.")
-@node_options
-def _remove(
-    *,
-    node: str,
-    yes: bool,
-    no_wait: bool,
-    data_dir: Path | None,
-    node_name: str | None,
-    as_json: bool,
-) -> None:
-    folder = find_node(data_dir, node_name, is_any_member=True)
+@command_of(
+    cluster_remove, YES, flag("--no-wait", "Do not wait until the node has left all groups.")
+)
+def _remove(target: Target, node: str, *, yes: bool, no_wait: bool) -> None:
+    folder, as_json = target.any_folder(), target.as_json
     if not yes:
         click.confirm(f"Remove {node} permanently?", abort=True, err=True)
     reply = trio.run(partial(_let_go_and_remove, folder, node, is_quiet=as_json))
@@ -157,25 +115,19 @@ def _remove(
         print_json(reply)
 
 
-@cluster.command("survive", help=help_of(cluster_survive.help))
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option(
-    "--group",
-    "groups",
-    type=int,
-    multiple=True,
-    help="Only this group, whose other replicas are lost; can be repeated.",
+@command_of(
+    cluster_survive,
+    YES,
+    click.Option(
+        ["--group", "groups"],
+        type=int,
+        multiple=True,
+        help="Only this group, whose other replicas are lost; can be repeated.",
+    ),
+    without=("is_agreed",),
 )
-@node_options
-def _survive(
-    *,
-    yes: bool,
-    groups: tuple[int, ...],
-    data_dir: Path | None,
-    node_name: str | None,
-    as_json: bool,
-) -> None:
-    folder = find_node(data_dir, node_name)
+def _survive(target: Target, groups: tuple[int, ...], *, yes: bool) -> None:
+    folder = target.folder()
     only = {"groups": list(groups)} if groups else {}  # earlier releases do not know it
     told = ask_once(folder, "cluster survive", Survivor, is_agreed=False, **only)
     lost = " and ".join(told.lost)
@@ -199,7 +151,7 @@ def _survive(
             err=True,
         )
     ask_once(folder, "cluster survive", Survivor, is_agreed=True, **only)
-    if as_json:
+    if target.as_json:
         print_json(told)
     else:
         say(
@@ -208,14 +160,12 @@ def _survive(
         )
 
 
-@cluster.command("add", help=help_of(cluster_add.help))
-@node_options
-def _add(*, data_dir: Path | None, node_name: str | None, as_json: bool) -> None:
-    folder = find_node(data_dir, node_name, is_any_member=True)
-    reply = ask_once(folder, "cluster add", JoinGuide)
-    if as_json:
-        print_json(reply)
-        return
+@command_of(cluster_add)
+def _add(target: Target, reply: JoinGuide) -> None:
+    target.report(reply, _print_join_guide)
+
+
+def _print_join_guide(reply: JoinGuide) -> None:
     join = f"leveret node --join {reply.address} --token {reply.token}"
     if reply.is_local:
         say(
@@ -235,14 +185,13 @@ def _add(*, data_dir: Path | None, node_name: str | None, as_json: bool) -> None
         )
 
 
-@cluster.command("token", help=help_of(cluster_token.help))
-@node_options
-def _token(*, data_dir: Path | None, node_name: str | None, as_json: bool) -> None:
-    reply = ask_once(find_node(data_dir, node_name, is_any_member=True), "cluster token", Token)
-    if as_json:
-        print_json(reply)
-    else:
-        say(reply.token)
+@command_of(cluster_token)
+def _token(target: Target, reply: Token) -> None:
+    target.say(reply, reply.token)
+
+
+for _command in (_status, _transfer, _rebalance, _remove, _survive, _add, _token):
+    cluster.add_command(_command)
 
 
 async def _until_placed(folder: Path, *, is_quiet: bool) -> None:

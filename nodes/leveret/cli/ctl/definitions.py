@@ -10,10 +10,8 @@ from typing import Any, Final
 import click
 import msgspec
 
-from leveret.cli.ctl.target import Target, asks, json_text, print_json
+from leveret.cli.ctl.target import Target, command_of, json_text, print_json
 from leveret.cli.exits import BadConfiguration, NotDone
-from leveret.cli.say import say
-from leveret.management.click_commands import help_of
 from leveret.management.operations.definitions import (
     Imported,
     export_definitions,
@@ -23,16 +21,13 @@ from leveret.node.definitions.contents import Definitions, DefinitionsError, Sta
 from leveret.node.definitions.files import batches, decode_definitions
 from leveret.node.visible import visible
 
-ONE_VHOST: Final = click.option(
-    "-p", "--vhost", metavar="VHOST", help="Only this virtual host; its name is not in the file."
+ONE_VHOST: Final = click.Option(
+    ["-p", "--vhost"], metavar="VHOST", help="Only this virtual host; its name is not in the file."
 )
 
 
-@click.command("export_definitions", help=help_of(export_definitions.help))
-@click.argument("file")
-@ONE_VHOST
-@asks
-def _export_definitions(*, target: Target, file: str, vhost: str | None) -> None:
+@command_of(export_definitions, click.Argument(["file"]), ONE_VHOST, has_quiet=True)
+def _export_definitions(target: Target, file: str, vhost: str | None) -> None:
     definitions = target.do(export_definitions, vhost=vhost)
     if file == "-":
         print_json(definitions)
@@ -48,11 +43,14 @@ def _export_definitions(*, target: Target, file: str, vhost: str | None) -> None
     target.say(counts, f"{file}: {text}")
 
 
-@click.command("import_definitions", help=help_of(import_definitions.help))
-@click.argument("file", default="-")
-@ONE_VHOST
-@asks
-def _import_definitions(*, target: Target, file: str, vhost: str | None) -> None:
+@command_of(
+    import_definitions,
+    click.Argument(["file"], default="-"),
+    ONE_VHOST,
+    without=("definitions",),
+    has_quiet=True,
+)
+def _import_definitions(target: Target, file: str, vhost: str | None) -> None:
     try:
         definitions, left_out = decode_definitions(_read(file), file, vhost=vhost)
         # The node hashes passwords; here they are only to be told apart from what is wrong.
@@ -60,7 +58,7 @@ def _import_definitions(*, target: Target, file: str, vhost: str | None) -> None
     except DefinitionsError as error:
         raise BadConfiguration(f"{error}; nothing was changed") from None
     for what in named(left_out):
-        say(f"leveret: not supported: {visible(what)}", err=True)
+        target.warn(f"not supported: {visible(what)}")
     parts: Iterable[Any] = batches(definitions)  # the node makes definitions of them again
     told = [target.do(import_definitions, definitions=part) for part in parts]
     total = Imported(
@@ -71,7 +69,7 @@ def _import_definitions(*, target: Target, file: str, vhost: str | None) -> None
     )
     target.say(total, f"{total.created} created, {total.changed} changed, {total.exists} unchanged")
     for refused in named(total.refused):
-        say(f"leveret: refused: {visible(refused)}", err=True)
+        target.warn(f"refused: {visible(refused)}")
     if total.refused:
         raise NotDone(
             f"{len(total.refused)} definitions were refused. Correct the file and import it "

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
 
 from leveret.cli.ask import ask_once
 from leveret.cli.ctl.tables import node_table
-from leveret.cli.ctl.target import Target, asks, node_options, print_json
+from leveret.cli.ctl.target import Target, command_of
 from leveret.cli.figures import bytes_text
-from leveret.cli.find import find_node
-from leveret.management.click_commands import help_of
 from leveret.management.operations.cluster.node import set_vm_memory_high_watermark, status
-from leveret.management.operations.replies import NodeStatus
 from leveret.node.configuration.units import WATERMARK
 
 
-@click.command("set_vm_memory_high_watermark", help=help_of(set_vm_memory_high_watermark.help))
-@click.argument("watermark", nargs=-1, required=True, metavar="FRACTION | absolute SIZE")
-@asks
-def _set_vm_memory_high_watermark(*, target: Target, watermark: tuple[str, ...]) -> None:
+@command_of(
+    set_vm_memory_high_watermark,
+    click.Argument(["watermark"], nargs=-1, required=True, metavar="FRACTION | absolute SIZE"),
+    has_quiet=True,
+)
+def _set_vm_memory_high_watermark(target: Target, watermark: tuple[str, ...]) -> None:
     reply = target.do(set_vm_memory_high_watermark, watermark=_given(watermark))
     limit_bytes = reply.memory_limit_bytes
     target.say(
@@ -61,11 +58,6 @@ def _given(words: tuple[str, ...]) -> str:
     return text
 
 
-@click.command("status", help=help_of(status.help))
-@node_options
-def _status(*, data_dir: Path | None, node_name: str | None, as_json: bool) -> None:
-    reply = ask_once(find_node(data_dir, node_name), "status", NodeStatus)
-    if as_json:
-        print_json(reply)
-    else:
-        node_table(reply)
+@command_of(status)
+def _status(target: Target) -> None:
+    target.report(ask_once(target.folder(), status.name, status.reply), node_table)

@@ -17,12 +17,11 @@ from rich.progress import Progress
 
 from leveret.cli.ask import ask_node, ask_once
 from leveret.cli.ctl.tables import new_console
-from leveret.cli.ctl.target import node_options, print_json
+from leveret.cli.ctl.target import Target, command_of, flag, print_json
 from leveret.cli.exits import DataUnusable, NodeUnreachable, NotDone
 from leveret.cli.figures import bytes_text
 from leveret.cli.find import find_node, is_running, stopped_node
 from leveret.cli.say import say
-from leveret.management.click_commands import help_of
 from leveret.management.operations import repair as operations
 from leveret.management.operations.repair import Scrub, Scrubs
 from leveret.node.repair.losses import Losses
@@ -38,12 +37,13 @@ SCRUB_WITHIN_S: Final = 15.0
 PREVIEWS_SHOWN: Final = 5
 
 
-@click.command(help=help_of(operations.scrub.help))
-@click.option("--status", is_flag=True, help="Only show the progress and the damage found so far.")
-@node_options
-def scrub(*, status: bool, data_dir: Path | None, node_name: str | None, as_json: bool) -> None:
-    """Start a scrub, and follow it to its end."""
-    folder = find_node(data_dir, node_name, is_any_member=True)
+@command_of(
+    operations.scrub,
+    flag("--status", "Only show the progress and the damage found so far."),
+    without=("start",),
+)
+def _scrub(target: Target, *, status: bool) -> None:
+    folder, as_json = target.any_folder(), target.as_json
     found = ask_once(folder, "scrub", Scrubs, start=not status)
     if not status:
         found = trio.run(partial(_follow, folder, found, is_quiet=as_json))
@@ -105,14 +105,11 @@ def _summary(node: Scrub) -> str:
     )
 
 
-@click.command(help=help_of(operations.repair.help))
-@click.option("--yes", is_flag=True, help="Don't ask.")
-@click.option("--dry-run", is_flag=True, help="Only show what is lost.")
-@node_options
-def repair(
-    *, yes: bool, dry_run: bool, data_dir: Path | None, node_name: str | None, as_json: bool
-) -> None:
-    """Show the losses of a running or a stopped node, and ask."""
+@command_of(
+    operations.repair, flag("--yes", "Don't ask."), flag("--dry-run", "Only show what is lost.")
+)
+def _repair(target: Target, *, yes: bool, dry_run: bool) -> None:
+    as_json = target.as_json
     agreed: list[Losses] = []
 
     def is_agreed(losses: Losses) -> bool:
@@ -122,7 +119,7 @@ def repair(
             agreed.append(losses)
         return bool(agreed)
 
-    folder = _find(data_dir, node_name)
+    folder = _find(target.data_dir, target.node_name)
     if is_running(folder):
         if not _find_damage(folder, is_quiet=as_json):
             click.echo(

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import wraps
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial, wraps
 from pathlib import Path
-from typing import Final, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import click
 import msgspec
@@ -14,7 +14,8 @@ from leveret.cli.ask import ask_once
 from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.find import find_node
 from leveret.cli.say import say
-from leveret.management.operations.operation import Operation
+from leveret.management.click_commands import handler_command
+from leveret.management.operations.operation import CommandHandler, Operation
 from leveret.node.visible import visible, visible_json
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -55,10 +56,6 @@ def print_json(reply: object) -> None:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-VHOST: Final = click.option(
-    "-p", "--vhost", default="/", show_default=True, metavar="VHOST", help="Virtual host."
-)
-
 
 class Target:
     """Which node is asked, and in which form its answers are printed."""
@@ -66,8 +63,8 @@ class Target:
     def __init__(
         self, data_dir: Path | None, node_name: str | None, *, as_json: bool, is_quiet: bool
     ) -> None:
-        self._data_dir = data_dir
-        self._node_name = node_name
+        self.data_dir = data_dir
+        self.node_name = node_name
         self.as_json = as_json
         """Programs read it: all there is to know is wanted."""
         self._is_quiet = is_quiet
@@ -83,8 +80,11 @@ class Target:
         Raises:
             Failure: it does not run, or did not do it; the text says what to do.
         """
-        folder = find_node(self._data_dir, self._node_name, is_any_member=True)
-        return ask_once(folder, operation.name, operation.reply, **arguments)
+        return ask_once(self.any_folder(), operation.name, operation.reply, **arguments)
+
+    def any_folder(self) -> Path:
+        """Return the data folder of the chosen node, or else of any member of a local cluster."""
+        return find_node(self.data_dir, self.node_name, is_any_member=True)
 
     def folder(self) -> Path:
         """Return the data folder of the one node that is meant, where another will not do.
@@ -92,7 +92,7 @@ class Target:
         Raises:
             Failure: it is not clear which one is.
         """
-        return find_node(self._data_dir, self._node_name)
+        return find_node(self.data_dir, self.node_name)
 
     def say(self, reply: object, text: str) -> None:
         """Print what a change did: `text`, or the reply as JSON, or nothing."""
@@ -100,6 +100,15 @@ class Target:
             print_json(reply)
         elif not self._is_quiet:
             say(visible(text))
+
+    def print_lines(self, reply: object, lines: Iterable[str]) -> None:
+        """Print these lines, or the reply if the user has asked for JSON."""
+        for line in [json_text(reply)] if self.as_json else map(visible, lines):
+            click.echo(line)
+
+    def report(self, reply: R, describe: Callable[[R], object]) -> None:
+        """Print the reply with `describe`, or as JSON if the user has asked for that."""
+        (print_json if self.as_json else describe)(reply)
 
     def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
         """Print rows: a table, or JSON, or lines with tabs and without headings."""
@@ -116,32 +125,49 @@ class Target:
                 table.add_row(*(_cell(value) for value in row.values()))
             new_console().print(table)
 
+    def warn(self, text: str) -> None:
+        """Print a warning on the standard error."""
+        say(f"leveret: {text}", err=True)
+
     def warn_of(self, silent: Sequence[str], so: str) -> None:
         """Say on the standard error which nodes told nothing, and what that means."""
         if silent:
-            say(f"leveret: {', '.join(silent)} did not answer: {so}", err=True)
+            self.warn(f"{', '.join(silent)} did not answer: {so}")
 
 
-def asks(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a verb the options of all, which it gets as `target`."""
+def asks(run: Callable[..., None], *, has_quiet: bool = True) -> Callable[..., None]:
+    """Add the options that choose a node and an output format, and pass them on as `target`."""
 
-    @node_options
-    @click.option(
-        "-q", "--quiet", is_flag=True, help="Print no headings, and separate columns with tabs."
-    )
-    @wraps(command)
+    @wraps(run)
     def with_target(
         *,
         data_dir: Path | None,
         node_name: str | None,
         as_json: bool,
-        quiet: bool,
+        quiet: bool = False,
         **arguments: object,
     ) -> None:
-        target = Target(data_dir, node_name, as_json=as_json, is_quiet=quiet)
-        command(target=target, **arguments)
+        run(target=Target(data_dir, node_name, as_json=as_json, is_quiet=quiet), **arguments)
 
-    return with_target
+    text = "Print no headings, and separate columns with tabs."
+    add_quiet = click.option("-q", "--quiet", is_flag=True, help=text)
+    return node_options(add_quiet(with_target) if has_quiet else with_target)
+
+
+def command_of(
+    operation: Operation[..., Any],
+    *parameters: click.Parameter,
+    without: tuple[str, ...] = (),
+    has_quiet: bool = False,
+) -> Callable[[Callable[..., None]], click.Command]:
+    """Like `Operation.command`, for a command that needs prompts, progress bars or files."""
+    connect = partial(asks, has_quiet=has_quiet)
+    return lambda run: handler_command(operation, CommandHandler(run, parameters, without), connect)
+
+
+def flag(name: str, text: str) -> click.Option:
+    """Return an option that takes no value."""
+    return click.Option([name], is_flag=True, help=text)
 
 
 def _cell(value: object) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import click
 import msgspec
 import trio
 
@@ -21,7 +22,7 @@ from .cluster.naming import find_member
 from .cluster_wide import ask_each
 from .controls import ControlError
 from .long_lists import shaped
-from .operation import operation
+from .operation import Terminal, columns_argument, operation, vhost_option
 from .replies import Listed
 from .rights import OwnClients
 
@@ -150,6 +151,63 @@ async def list_clients(
         rows=[client for node in sorted(told) for client in told[node]],
         silent=silent,
     )
+
+
+@list_clients.command(columns_argument(ConnectionSeen))
+def list_connections(target: Terminal, reply: Listed[ClientSeen], columns: tuple[str, ...]) -> None:
+    """List the client connections of all nodes.
+
+    Columns: pid user peer_host peer_port state channels name user_provided_name node vhost host
+    port ssl timeout connected_at client_properties auth_mechanism channel_max frame_max recv_oct
+    send_oct recv_rate send_rate protocol
+
+    close_connection needs the pid. The state is running, blocked (by an alarm), closing, or
+    sending (to a client that does not read).
+
+    Examples:
+      leveret ctl list_connections
+      leveret ctl list_connections pid user vhost user_provided_name
+    """
+    chosen = columns or ("pid", "user", "peer_host", "peer_port", "state", "channels")
+    if not columns and target.is_for_people:
+        chosen = (*chosen, "protocol", "user_provided_name")
+    target.show([client.connection for client in reply.rows], chosen)
+    target.warn_of(reply.silent, "the list lacks some connections")
+
+
+@list_clients.command(columns_argument(ChannelSeen))
+def list_channels(target: Terminal, reply: Listed[ClientSeen], columns: tuple[str, ...]) -> None:
+    """List the channels of all connections.
+
+    Columns: pid user consumer_count messages_unacknowledged connection number vhost confirm
+    transactional prefetch_count global_prefetch_count
+
+    Examples:
+      leveret ctl list_channels
+      leveret ctl list_channels pid confirm prefetch_count
+    """
+    rows = [channel for client in reply.rows for channel in client.channels]
+    target.show(rows, columns or ("pid", "user", "consumer_count", "messages_unacknowledged"))
+    target.warn_of(reply.silent, "the list lacks some channels")
+
+
+@list_clients.command(vhost_option(), columns_argument(ConsumerSeen))
+def list_consumers(target: Terminal, vhost: str, columns: tuple[str, ...]) -> None:
+    """List consumers.
+
+    Columns: queue_name channel_pid consumer_tag ack_required prefetch_count priority exclusive
+    vhost
+
+    Examples:
+      leveret ctl list_consumers
+      leveret ctl list_consumers -p shop queue_name consumer_tag
+    """
+    reply = target.do(list_clients)
+    consumers = [consumer for client in reply.rows for consumer in client.consumers]
+    rows = [consumer for consumer in consumers if consumer.vhost == vhost]
+    default = ("queue_name", "channel_pid", "consumer_tag", "ack_required", "prefetch_count")
+    target.show(rows, columns or default)
+    target.warn_of(reply.silent, "the list lacks some consumers")
 
 
 @operation(name="node list_clients")
@@ -340,6 +398,17 @@ async def close_all_connections(
         vhost=vhost,
     )
     return Listed(rows=[told[node] for node in sorted(told)], silent=silent)
+
+
+@close_all_connections.command(
+    vhost_option(),
+    click.Option(["--global", "is_global"], is_flag=True, help="In all virtual hosts."),
+)
+def _close_all(target: Terminal, reason: str, vhost: str, *, is_global: bool) -> None:
+    listed = target.do(close_all_connections, reason=reason, vhost=None if is_global else vhost)
+    count = sum(closed.connections for closed in listed.rows)
+    target.say(Closed(connections=count), f"{count} connections are closing")
+    target.warn_of(listed.silent, "some connections stay open")
 
 
 @operation(name="node close_all_connections")

@@ -21,7 +21,7 @@ from .changes import Outcome, change, fresh_with
 from .cluster_wide import ask_each
 from .controls import ControlError
 from .long_lists import shaped
-from .operation import Option, VirtualHost, Where, operation
+from .operation import Option, Terminal, VirtualHost, Where, columns_argument, operation
 from .parts import NodeParts
 from .queues.counts import (
     QueueFill,
@@ -43,6 +43,13 @@ COUNTED_MAX: Final = 1_000
 
 
 State = Literal["running", "paused", "crashed", "down"]
+COUNT_COLUMNS: Final = frozenset(
+    {
+        *("messages", "messages_ready", "messages_unacknowledged", "consumers", "message_bytes"),
+        *("dead_letter_cycles", "state", "arrived", "arriving", "leaving"),
+    }
+)
+"""The columns whose values come from the queues' leaders."""
 
 
 class QueueSeen(msgspec.Struct, frozen=True, kw_only=True):
@@ -157,7 +164,7 @@ class Purged(msgspec.Struct, frozen=True, kw_only=True):
 @operation(right=IN_VHOSTS)
 async def list_queues(
     parts: NodeParts,
-    vhost: str | None = None,
+    vhost: Where = None,
     *,
     counts: bool = True,
     names: list[str] | None = None,
@@ -190,6 +197,15 @@ async def list_queues(
         return filled(_queue_seen(parts, queue, voters.get(queue.shard)), fills.get(queue.uid))
 
     return Listed(rows=await shaped(queues, seen), silent=silent)
+
+
+@list_queues.command(columns_argument(QueueSeen))
+def _print_queues(target: Terminal, vhost: str, columns: tuple[str, ...]) -> None:
+    counts = ("messages_ready", "messages_unacknowledged", "messages", "consumers")
+    columns = columns or ("name", "type", *counts, "leader")
+    listed = target.do(list_queues, vhost=vhost, counts=not COUNT_COLUMNS.isdisjoint(columns))
+    target.show(listed.rows, columns)
+    target.warn_of(listed.silent, "the list lacks the message counts of some queues")
 
 
 @operation(right=IN_VHOSTS)

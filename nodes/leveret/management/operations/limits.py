@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -19,7 +20,7 @@ from leveret.node.definitions.limits import (
 
 from .changes import Outcome, change, fresh_with
 from .controls import ControlError
-from .operation import VirtualHost, operation
+from .operation import Option, Terminal, VirtualHost, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR, MANAGEMENT, OF_VHOSTS
 
@@ -79,7 +80,10 @@ async def _change_vhost(parts: NodeParts, vhost: str, limits: Mapping[str, int])
 
 @operation(right=OF_VHOSTS)
 async def list_vhost_limits(
-    parts: NodeParts, vhost: str | None = None
+    parts: NodeParts,
+    vhost: Annotated[
+        str | None, Option("Only this virtual host.", ("-p", "--vhost"), metavar="VHOST")
+    ] = None,
 ) -> list[VirtualHostLimitsSeen]:
     """List the limits of virtual hosts.
 
@@ -94,6 +98,12 @@ async def list_vhost_limits(
         if vhost in (None, where.name)
     ]
     return [one for one in seen if one.limits]
+
+
+@list_vhost_limits.command()
+def _print_vhost_limits(target: Terminal, reply: list[VirtualHostLimitsSeen]) -> None:
+    rows = [{"vhost": one.vhost, "limits": json.dumps(one.limits)} for one in reply]
+    target.show(rows, ("vhost", "limits"))
 
 
 @operation(right=ADMINISTRATOR, said='user "{user}" has these limits')
@@ -143,7 +153,9 @@ async def _change_user(parts: NodeParts, user: str, limits: Mapping[str, int]) -
 
 
 @operation(right=MANAGEMENT)
-async def list_user_limits(parts: NodeParts, user: str | None = None) -> list[UserLimitsSeen]:
+async def list_user_limits(
+    parts: NodeParts, user: Annotated[str | None, Option("Only this user.", metavar="USER")] = None
+) -> list[UserLimitsSeen]:
     """List the limits of users.
 
     Examples:
@@ -157,6 +169,12 @@ async def list_user_limits(parts: NodeParts, user: str | None = None) -> list[Us
         if user in (None, who.name)
     ]
     return [one for one in seen if one.limits]
+
+
+@list_user_limits.command()
+def _print_user_limits(target: Terminal, reply: list[UserLimitsSeen]) -> None:
+    rows = [{"user": one.user, "limits": json.dumps(one.limits)} for one in reply]
+    target.show(rows, ("user", "limits"))
 
 
 def _checked(limits: Mapping[str, int], known: Collection[str]) -> dict[str, int]:

@@ -8,7 +8,7 @@ the function's docstring.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import (
     Annotated,
@@ -18,11 +18,13 @@ from typing import (
     Generic,
     NamedTuple,
     ParamSpec,
+    Protocol,
     TypeVar,
     get_args,
     get_type_hints,
 )
 
+import click
 import msgspec
 
 from .controls import Controls
@@ -31,6 +33,7 @@ from .rights import Right
 
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 R_co = TypeVar("R_co", covariant=True)
 
 
@@ -55,6 +58,8 @@ class Option(NamedTuple):
     """None: the parameter's own."""
     choices: tuple[str, ...] = ()
     metavar: str | None = None
+    within: tuple[int, int | None] | None = None
+    """The smallest and the largest number that the command line accepts."""
 
 
 _VHOST: Final = Option("Virtual host.", ("-p", "--vhost"), default="/", metavar="VHOST")
@@ -84,6 +89,42 @@ class Variant(NamedTuple):
     fixed: Mapping[str, object]
 
 
+class Terminal(Protocol):
+    """How a command reaches the node that the user chose, and prints its reply."""
+
+    as_json: bool
+
+    @property
+    def is_for_people(self) -> bool:
+        """Whether the user has asked for neither JSON nor quiet output."""
+
+    def do(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
+        """Run an operation on the node, and return its reply."""
+
+    def say(self, reply: object, text: str) -> None:
+        """Print what a change did."""
+
+    def print_lines(self, reply: object, lines: Iterable[str]) -> None:
+        """Print these lines, or the reply if the user has asked for JSON."""
+
+    def show(self, rows: Sequence[object], columns: Sequence[str]) -> None:
+        """Print these columns of a list."""
+
+    def warn(self, text: str) -> None:
+        """Print a warning on the standard error."""
+
+    def warn_of(self, silent: Sequence[str], so: str) -> None:
+        """Warn that these nodes didn't answer, if there are any."""
+
+
+class CommandHandler(NamedTuple):
+    """A function that implements a command of an operation. See `Operation.command`."""
+
+    run: Callable[..., None]
+    parameters: tuple[click.Parameter, ...]
+    without: tuple[str, ...]
+
+
 class Operation(Generic[P, R_co]):
     """A function with all that the doors need to know of it. Call it as the function itself.
 
@@ -93,7 +134,7 @@ class Operation(Generic[P, R_co]):
     of the list is chosen; in front may be a tag that is needed besides `right`. said: what the
     command prints when it is done, with arguments and fields of the reply in braces; or what makes
     that. columns: those that the command prints of a list, unless it is told others, if `chooses`.
-    None of both: it has no command, or one with code of its own.
+    If neither is enough, use `command`.
     """
 
     def __init__(
@@ -115,6 +156,7 @@ class Operation(Generic[P, R_co]):
         self.chooses = chooses
         self.help = inspect.getdoc(run) or ""
         self.variants = [Variant(name, said, self.help, http, {})]
+        self.command_handlers: list[CommandHandler] = []
 
     def also(
         self,
@@ -127,6 +169,25 @@ class Operation(Generic[P, R_co]):
     ) -> None:
         """Give it one more command, which has some of the arguments `fixed`, and its own help."""
         self.variants.append(Variant(name, said, inspect.cleandoc(text), _places(http), fixed))
+
+    def command(
+        self, *parameters: click.Parameter, without: tuple[str, ...] = ()
+    ) -> Callable[[F], F]:
+        """Add a command whose output comes from the decorated function.
+
+        The command has the operation's name and help text. But if the function has a docstring,
+        the function's own name and docstring are used.
+
+        The command takes the operation's arguments, except those in `without`, and `parameters`.
+        The function gets the `Terminal`, and the arguments that it names. If it names `reply`, the
+        operation has already run. Otherwise, the function runs the operation itself.
+        """
+
+        def add(run: F) -> F:
+            self.command_handlers.append(CommandHandler(run, parameters, without))
+            return run
+
+        return add
 
     async def __call__(self, node: NodeParts, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
         return await self.run(node, *args, **kwargs)
@@ -207,3 +268,16 @@ def option_of(parameter: inspect.Parameter) -> Option | Secret | Word | None:
         one for one in get_args(parameter.annotation)[1:] if isinstance(one, (Option, Secret, Word))
     )
     return next(found, None)
+
+
+def columns_argument(row: type[msgspec.Struct]) -> click.Argument:
+    """Return the argument that chooses the columns of a list, from the fields of `row`."""
+    choice = click.Choice(row.__struct_fields__)
+    return click.Argument(["columns"], type=choice, nargs=-1, metavar="[COLUMN]...")
+
+
+def vhost_option() -> click.Option:
+    """Return the option `-p`, for a command that applies it differently from its operation."""
+    return click.Option(
+        _VHOST.names, default="/", show_default=True, metavar=_VHOST.metavar, help=_VHOST.help
+    )

@@ -17,7 +17,7 @@ from leveret.processors import COMPONENT
 from .changes import Outcome, change, fresh_with
 from .cluster_wide import ask_each
 from .controls import ControlError
-from .operation import VirtualHost, operation
+from .operation import Terminal, VirtualHost, Where, operation
 from .parts import NodeParts
 from .replies import Listed
 from .rights import InVirtualHosts
@@ -125,7 +125,7 @@ async def clear_processor(parts: NodeParts, vhost: VirtualHost, name: str) -> Ou
     right=InVirtualHosts("policymaker"),
     http=("GET /api/processors", "GET /api/processors/{vhost}"),
 )
-async def list_processors(parts: NodeParts, vhost: str | None = None) -> Listed[ProcessorSeen]:
+async def list_processors(parts: NodeParts, vhost: Where = None) -> Listed[ProcessorSeen]:
     """List processors, with their statistics and the node that runs each one.
 
     Examples:
@@ -147,6 +147,14 @@ async def list_processors(parts: NodeParts, vhost: str | None = None) -> Listed[
         rows=[_seen(model, one, progress.get((one.vhost, one.name))) for one in parameters],
         silent=silent,
     )
+
+
+@list_processors.command()
+def _print_processors(target: Terminal, reply: Listed[ProcessorSeen]) -> None:
+    columns = ("vhost", "name", "type", "source", "state", "node", "processed", "failed")
+    more = ("published", "last_error", "definition") if target.as_json else ()
+    target.show(reply.rows, columns + more)
+    target.warn_of(reply.silent, "the list lacks the statistics of some message processors")
 
 
 @operation(name="node list_processors")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Any, Literal
 
+import click
 import msgspec
 from msgspec.structs import asdict
 
@@ -17,7 +18,7 @@ from leveret.node.definitions.plain_tables import plain_arguments
 
 from .changes import fresh_with
 from .controls import ControlError
-from .operation import operation
+from .operation import Terminal, VirtualHost, Word, operation
 from .parts import NodeParts
 from .queues.leaders import no_queue
 from .rights import IN_VHOSTS
@@ -56,9 +57,9 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 @operation(right=IN_VHOSTS)
 async def explain_route(
     parts: NodeParts,
-    vhost: str,
+    vhost: VirtualHost,
     exchange: str,
-    routing_key: str = "",
+    routing_key: Annotated[str, Word()] = "",
     headers: dict[str, Any] | None = None,
     queue: str = "",
 ) -> Route:
@@ -137,3 +138,31 @@ def _seen(way: Way) -> WaySeen:
         routing_key=binding.routing_key if binding is not None else "",
         arguments=plain_arguments(binding.arguments) if binding is not None else {},
     )
+
+
+@explain_route.command(
+    click.Option(["--headers"], default="{}", metavar="JSON", help="The message's headers."),
+    click.Option(
+        ["--queue"], default="", metavar="QUEUE", help="The queue in which you expect it."
+    ),
+)
+def _print_route(target: Terminal, headers: str, **message: Any) -> None:  # noqa: ANN401 - click's
+    try:
+        table = msgspec.json.decode(headers, type=dict[str, Any])
+    except msgspec.DecodeError as error:
+        raise click.UsageError(f"--headers must be a JSON object: {error}") from None
+    route = target.do(explain_route, headers=table, **message)
+    target.print_lines(route, _route_lines(route))
+
+
+def _route_lines(route: Route) -> Iterator[str]:
+    for way in (*route.ways, *route.misses):
+        line = f'"{way.source}" -> {way.destination_type} "{way.destination}"'
+        if isinstance(way, MissSeen):
+            yield f"no   {line}: {way.reason}"
+        elif way.by == "binding":
+            arguments = f" {msgspec.json.encode(way.arguments).decode()}" if way.arguments else ""
+            yield f'yes  {line}: the binding "{way.routing_key}"{arguments}'
+        else:
+            yield f"yes  {line}: {'its name' if way.by == 'name' else 'the alternate exchange'}"
+    yield route.verdict

@@ -17,7 +17,7 @@ from leveret.node.definitions.exporting import exported_users
 
 from .changes import Outcome, change, changed, fresh, fresh_with, no_user
 from .controls import ControlError
-from .operation import Secret, VirtualHost, Where, operation
+from .operation import Secret, Terminal, VirtualHost, Where, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR
 
@@ -164,7 +164,9 @@ async def clear_password(parts: NodeParts, user: str) -> Outcome:
 
 
 @operation()
-async def authenticate_user(parts: NodeParts, user: str, password: str) -> None:
+async def authenticate_user(
+    parts: NodeParts, user: str, password: Annotated[str, Secret(is_new=False)]
+) -> None:
     """Check the password of USER.
 
     The exit code is 6 if it is wrong. If you do not give a PASSWORD, the command asks for it,
@@ -182,6 +184,11 @@ async def authenticate_user(parts: NodeParts, user: str, password: str) -> None:
             f'user "{user}" does not exist, or the password is wrong',
             remedy="see `leveret ctl list_users`",
         ) from None
+
+
+@authenticate_user.command()
+def _print_authenticated(target: Terminal, reply: None, user: str) -> None:  # noqa: ARG001 - naming it runs the operation
+    target.say({"outcome": "authenticated"}, f'the password of user "{user}" is correct')
 
 
 @operation(right=ADMINISTRATOR, said='user "{user}" has the tags [{tags}]')

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, Literal
 
+import click
 import msgspec
 import trio
 
@@ -19,7 +20,7 @@ from leveret.broker.queues.actions.moving import (
 )
 from leveret.broker.queues.actions.operating import CANCEL_MAX, Busy, CancelDelayed, Discard, Pause
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.operation import VirtualHost, operation
+from leveret.management.operations.operation import Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import OnQueues
 from leveret.node.definitions.plain_tables import plain_arguments
@@ -29,6 +30,8 @@ from .leaders import act_here, ask_leader, find_queue
 SUBJECT: Final = "Messages"
 MOVE_FOR_S: Final = 4.0
 """One request moves messages for so long; the next one goes on."""
+MOVE_AT_ONCE: Final = 1_000_000
+"""Messages that are asked for in one request."""
 
 
 class PauseDone(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,7 +107,7 @@ async def pause_queue_here(parts: NodeParts, uid: int, *, is_paused: bool) -> Pa
 
 @operation(right=OnQueues(queue="read"))
 async def cancel_delayed(
-    parts: NodeParts, vhost: str, queue: str, sequence: int | None = None
+    parts: NodeParts, vhost: VirtualHost, queue: str, sequence: int | None = None
 ) -> Cancelled:
     """Delete delayed messages of QUEUE before they are due.
 
@@ -130,6 +133,19 @@ async def cancel_delayed(
             remedy="see `leveret ctl list_delayed`",
         )
     return Cancelled(messages=total)
+
+
+@cancel_delayed.command(
+    click.Option(["--all", "is_all"], is_flag=True, help="Delete all delayed messages."),
+    click.Argument(["sequence"], type=click.IntRange(1), required=False),
+)
+def _cancel_delayed_command(
+    target: Terminal, vhost: str, queue: str, sequence: int | None, *, is_all: bool
+) -> None:
+    if is_all == (sequence is not None):
+        raise click.UsageError("give either the SEQUENCE number of one message, or --all")
+    reply = target.do(cancel_delayed, vhost=vhost, queue=queue, sequence=sequence)
+    target.say(reply, f'{reply.messages} delayed messages of queue "{queue}" were deleted')
 
 
 @operation(name="node cancel_delayed")
@@ -189,7 +205,7 @@ async def list_origins_here(parts: NodeParts, uid: int, after: int) -> OriginsSe
 @operation(right=OnQueues(source="read", destination="write"))
 async def move_messages(
     parts: NodeParts,
-    vhost: str,
+    vhost: VirtualHost,
     source: str,
     destination: str,
     count: int,
@@ -251,6 +267,26 @@ async def move_messages(
         if told.end != "done":
             return Moved(messages=total, end=told.end)
     return Moved(messages=total, end="done")
+
+
+@move_messages.command(
+    click.Option(["--count"], type=click.IntRange(1), metavar="N", help="Move at most N messages.")
+)
+def _move_in_batches(
+    target: Terminal, vhost: str, source: str, destination: str, count: int | None
+) -> None:
+    total = 0
+    while True:
+        left = MOVE_AT_ONCE if count is None else min(count - total, MOVE_AT_ONCE)
+        moved = target.do(
+            move_messages, vhost=vhost, source=source, destination=destination, count=left
+        )
+        total += moved.messages
+        if moved.end in {"empty", "full"} or total == count:
+            break
+    end = f'; queue "{destination}" is full' if moved.end == "full" else ""
+    text = f'{total} messages were moved from queue "{source}" to "{destination}"{end}'
+    target.say(Moved(messages=total, end=moved.end), text)
 
 
 @operation(name="node move_messages")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import codecs
 from collections.abc import Iterable
-from typing import Final, Literal
+from datetime import UTC, datetime
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -17,7 +18,7 @@ from leveret.amqp.properties import Properties
 from leveret.broker.queues.actions.peeking import PEEK_MAX, Peek, Peeked, Place
 from leveret.management.operations.admin import Admin
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.operation import operation
+from leveret.management.operations.operation import Option, Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import OnQueues
 from leveret.transport import NodeId
@@ -29,6 +30,13 @@ BODY_BYTES_MAX: Final = 4096
 """Of one message in an answer."""
 TELL_WITHIN_S: Final = 2.0
 """A node that has not told by then whose consumers hold messages is passed over."""
+PAYLOAD_CHARACTERS: Final = 60
+"""A table shows this much of a message's body."""
+Offset = Annotated[int, Option("How many messages to skip.", within=(0, None))]
+MessageCount = Annotated[int, Option("How many messages to show.", within=(1, PEEK_MAX))]
+BodyBytes = Annotated[
+    int, Option("How many bytes of each body to show.", ("--body",), within=(0, BODY_BYTES_MAX))
+]
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,11 +116,11 @@ async def _peek(
 @operation(right=OnQueues(queue="read"))
 async def peek(
     parts: NodeParts,
-    vhost: str,
+    vhost: VirtualHost,
     queue: str,
-    offset: int = 0,
-    count: int = 10,
-    body_bytes: int = 200,
+    offset: Offset = 0,
+    count: MessageCount = 10,
+    body_bytes: BodyBytes = 200,
 ) -> list[MessageSeen]:
     """Show messages of QUEUE without changing them.
 
@@ -130,11 +138,11 @@ async def peek(
 @operation(right=OnQueues(queue="read"))
 async def list_delayed(
     parts: NodeParts,
-    vhost: str,
+    vhost: VirtualHost,
     queue: str,
-    offset: int = 0,
-    count: int = 10,
-    body_bytes: int = 200,
+    offset: Offset = 0,
+    count: MessageCount = 10,
+    body_bytes: BodyBytes = 200,
 ) -> list[MessageSeen]:
     """List the delayed messages of QUEUE, sorted by due time.
 
@@ -262,3 +270,47 @@ def _text(body: bytes, *, is_whole: bool) -> tuple[Literal["string", "base64"], 
         return "string", codecs.getincrementaldecoder("utf-8")().decode(body, final=is_whole)
     except UnicodeDecodeError:
         return "base64", base64.b64encode(body).decode()
+
+
+@peek.command()
+def _print_messages(target: Terminal, reply: list[MessageSeen]) -> None:
+    _print_table(target, reply, "position", "state", "held_by", "since")
+
+
+@list_delayed.command()
+def _print_delayed(target: Terminal, reply: list[MessageSeen]) -> None:
+    _print_table(target, reply, "sequence")
+
+
+def _print_table(target: Terminal, messages: list[MessageSeen], *first_columns: str) -> None:
+    if target.as_json:
+        target.show(messages, MessageSeen.__struct_fields__)
+    else:
+        columns = (*first_columns, "due", "routing_key", "bytes", "payload")
+        target.show(list(map(_row, messages)), columns)
+
+
+def _row(message: MessageSeen) -> dict[str, object]:
+    """Return a message as a short row of a table."""
+    row: dict[str, object] = msgspec.to_builtins(message)
+    holder = message.holder
+    held_by = None
+    if holder is not None and holder.connection is None:
+        held_by = f"node {holder.node}"
+    elif holder is not None:
+        held_by = f"{holder.connection}.{holder.channel} {holder.consumer_tag or '(basic.get)'}"
+    row |= {
+        "held_by": held_by,
+        "since": None if holder is None else _time(holder.since_ms),
+        "due": _time(message.due_at_ms),
+        "bytes": message.payload_bytes,
+        "payload": message.payload[:PAYLOAD_CHARACTERS],
+    }
+    return row
+
+
+def _time(milliseconds: int | None) -> str | None:
+    if milliseconds is None:
+        return None
+    moment = datetime.fromtimestamp(milliseconds / 1000, tz=UTC)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -14,7 +14,7 @@ from leveret.broker.queues.actions.observing import Moment, Observe
 from leveret.catalog.model import Queue
 from leveret.management.operations.cluster_wide import ask_each
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.operation import operation
+from leveret.management.operations.operation import Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.leaders import act_here, no_queue
 from leveret.management.operations.rights import IN_VHOSTS
@@ -53,7 +53,7 @@ class _Watched(msgspec.Struct, frozen=True):
 
 
 @operation(right=IN_VHOSTS, http="GET /api/queues/{vhost}/{queue}/diagnosis")
-async def diagnose_queue(parts: NodeParts, vhost: str, queue: str) -> Diagnosis:
+async def diagnose_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> Diagnosis:
     """Watch QUEUE for a second, and show its bottleneck.
 
     Examples:
@@ -77,6 +77,12 @@ async def diagnose_queue(parts: NodeParts, vhost: str, queue: str) -> Diagnosis:
     causes += _balance(parts, found)
     flow = f"Messages per second: {rates[0]:,.0f} in, {rates[1]:,.0f} out."
     return Diagnosis(causes=causes, summary=flow if causes else f"Nothing limits the queue: {flow}")
+
+
+@diagnose_queue.command()
+def _print_diagnosis(target: Terminal, reply: Diagnosis) -> None:
+    causes = (f"{one.text} {one.remedy}" for one in reply.causes)
+    target.print_lines(reply, [*causes, reply.summary])
 
 
 @operation(name="node diagnose_queue")

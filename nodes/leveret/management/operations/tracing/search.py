@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Any, Final
 
+import click
 import msgspec
 import trio
 
@@ -12,7 +14,8 @@ from leveret.broker.queues.actions.criteria import Criteria, Matcher
 from leveret.broker.queues.actions.peeking import PEEK_BYTES_MAX, PEEK_MAX, Peeked
 from leveret.broker.queues.actions.searching import Search
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.operation import operation
+from leveret.management.operations.entities import list_queues
+from leveret.management.operations.operation import Option, Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.actions import discard_messages_here, move_messages_here
 from leveret.management.operations.queues.leaders import act_here, ask_leader, find_queue
@@ -50,16 +53,16 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 )
 async def search_messages(
     parts: NodeParts,
-    vhost: str,
+    vhost: VirtualHost,
     queue: str,
     *,
-    text: str = "",
-    header: str = "",
-    field: str = "",
-    older_than: str | float = "",
-    newer_than: str | float = "",
-    larger_than: str | int = "",
-    smaller_than: str | int = "",
+    text: Annotated[str, Option("Text in the body, the headers or the routing key.")] = "",
+    header: Annotated[str, Option("A header.", metavar="NAME[=VALUE]")] = "",
+    field: Annotated[str, Option("A field of a JSON body.", metavar="PATH[=VALUE]")] = "",
+    older_than: Annotated[str | float, Option("For example 10min or 2h.", metavar="AGE")] = "",
+    newer_than: Annotated[str | float, Option("For example 30s.", metavar="AGE")] = "",
+    larger_than: Annotated[str | int, Option("Of the body, such as 100kB.", metavar="SIZE")] = "",
+    smaller_than: Annotated[str | int, Option("Of the body.", metavar="SIZE")] = "",
     destination: str | None = None,
     delete: bool = False,
     count: int = 20,
@@ -118,6 +121,66 @@ async def search_messages(
         after=after,
         until=until,
     )
+
+
+@search_messages.command(
+    click.Option(["--move-to"], metavar="QUEUE", help="Move all matches to this queue."),
+    click.Option(["--requeue"], is_flag=True, help="Move all matches to the end of their queue."),
+    click.Option(["--delete"], is_flag=True, help="Delete all matches."),
+    click.Option(
+        ["--count"],
+        type=click.IntRange(0, PEEK_MAX),
+        default=20,
+        show_default=True,
+        help="How many matches to show.",
+    ),
+    click.Argument(["queues"], nargs=-1, metavar="[QUEUE]..."),
+    without=("queue",),
+)
+def _search_queues(
+    target: Terminal,
+    *,
+    queues: tuple[str, ...],
+    move_to: str | None,
+    requeue: bool,
+    count: int,
+    **asked: Any,  # noqa: ANN401 - click's
+) -> None:
+    changes = (move_to is not None) + requeue + asked["delete"]
+    if changes > 1:
+        raise click.UsageError("use only one of the options --move-to, --requeue and --delete")
+    if changes and not queues:
+        raise click.UsageError("the argument QUEUE is missing")
+    if not queues:
+        listed = target.do(list_queues, vhost=asked["vhost"])
+        queues = tuple(row.name for row in listed.rows if row.messages != 0)
+    rows: list[dict[str, object]] = []
+    totals = Counter(matched=0, scanned=0, changed=0)
+    for queue in queues:
+        found = None
+        while found is None or not found.is_done:
+            found = target.do(
+                search_messages,
+                queue=queue,
+                destination=queue if requeue else move_to,
+                count=count - len(rows),
+                after=0 if found is None else found.after,
+                until=None if found is None else found.until,
+                **asked,
+            )
+            rows += ({"queue": queue, **msgspec.to_builtins(one)} for one in found.messages)
+            totals.update({name: getattr(found, name) for name in totals})
+        if found.is_full:
+            target.warn(f'the queue "{move_to}" is full')
+    if not target.as_json and rows:
+        short = [row | {"payload": str(row["payload"])[:60]} for row in rows]
+        target.show(
+            short, ("queue", "sequence", "state", "routing_key", "payload_bytes", "payload")
+        )
+    text = f"{totals['matched']} of {totals['scanned']} messages match"
+    if changes:
+        text += f"; {totals['changed']} were {'deleted' if asked['delete'] else 'moved'}"
+    target.say({**totals, "messages": rows}, text)
 
 
 def _refused(text: str) -> ControlError:

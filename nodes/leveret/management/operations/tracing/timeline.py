@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from itertools import compress
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 import trio
@@ -16,7 +17,7 @@ from leveret.broker.tracing.archive import PageKey, groups_in
 from leveret.broker.tracing.marks import read_mark
 from leveret.management.operations.cluster_wide import ask_each
 from leveret.management.operations.controls import OWNER, Asker, ControlError, current_asker
-from leveret.management.operations.operation import operation
+from leveret.management.operations.operation import Option, Terminal, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import InVirtualHosts, has_tag
 from leveret.transport import NodeId
@@ -112,7 +113,13 @@ class _View(NamedTuple):
 
 
 @operation(right=_ReadableSteps(), http="GET /api/trace/{value}")
-async def trace(parts: NodeParts, value: str, vhost: str | None = None) -> Timeline:
+async def trace(
+    parts: NodeParts,
+    value: str,
+    vhost: Annotated[
+        str | None, Option("Look only in this virtual host.", ("-p", "--vhost"), metavar="VHOST")
+    ] = None,
+) -> Timeline:
     """Show what happened to a task or a message.
 
     VALUE is a task id, a workflow's id, a message id, a correlation id, or the value of a header.
@@ -259,3 +266,31 @@ def _steps(
                 step = step_of(group, marked, name, is_child=not is_own)
                 if step is not None:
                     yield _replace(step, serial=(key.node, key.began_ms, group.serial, position))
+
+
+@trace.command()
+def _print_timeline(target: Terminal, reply: Timeline, value: str) -> None:
+    target.print_lines(reply, _timeline_lines(reply, value))
+    target.warn_of(reply.silent, "the timeline shows only what the other nodes have recorded")
+
+
+def _timeline_lines(timeline: Timeline, value: str) -> Iterator[str]:
+    if timeline.is_cut:
+        yield "Older steps may be missing, because the search was cut short."
+    for step in timeline.steps:
+        child = f"  [{step.id}] " if step.is_child else ""
+        by = ", ".join(filter(None, (step.user, step.client, step.node)))
+        yield f"{_local_time(step.at_ms)}  {child}{step.text} ({by})"
+    if timeline.steps:
+        yield timeline.summary
+        return
+    yield f'Nothing is recorded about "{value}". Tasks and dead letters are always recorded.'
+    if timeline.forgotten_ms:
+        yield f"Events before {_local_time(timeline.forgotten_ms)} were dropped to make room."
+    yield "To trace other messages: leveret ctl set_operator_policy trace QUEUE '{\"trace\": 100}'"
+
+
+def _local_time(at_ms: int) -> str:
+    return (
+        datetime.fromtimestamp(at_ms / 1000, UTC).astimezone().isoformat(" ", "milliseconds")[:23]
+    )

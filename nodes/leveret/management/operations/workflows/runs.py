@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Annotated, Final
 
 import msgspec
@@ -17,7 +18,7 @@ from leveret.histories.timeline import Event, reason_in, timeline
 from leveret.management.operations.changes import fresh_with
 from leveret.management.operations.controls import ControlError
 from leveret.management.operations.long_lists import ROWS_AT_ONCE
-from leveret.management.operations.operation import Option, VirtualHost, Word, operation
+from leveret.management.operations.operation import Option, Terminal, VirtualHost, Word, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.leaders import ask_actor
 from leveret.management.operations.rights import InReadableQueues
@@ -34,6 +35,8 @@ REASONS_WITHIN_S: Final = 3.0
 EVENTS_MAX: Final = 200
 LATEST: Final = 8
 """Records at the end of a history among which its reason usually is."""
+CELL_MAX = 60
+"""Characters of a value in the table; JSON has more."""
 
 
 class WorkflowSeen(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,7 +154,13 @@ async def list_runs(
 
 @operation(right=OnRun(run="read"), http="GET /api/workflow-runs/{vhost}/{workflow}/{run}")
 async def show_run(
-    parts: NodeParts, vhost: VirtualHost, workflow: str, run: str, count: int = EVENTS_MAX
+    parts: NodeParts,
+    vhost: VirtualHost,
+    workflow: str,
+    run: str,
+    count: Annotated[
+        int, Option("How many of the latest events to show.", within=(1, None))
+    ] = EVENTS_MAX,
 ) -> RunSeen:
     """Show the details of a run: its history, what it is waiting for, and any error's traceback.
 
@@ -230,3 +239,50 @@ async def _reason(parts: NodeParts, queue: Queue, state: str) -> str:
             if (record := stored.record()).kind == kind:
                 return reason_in(record)
     return ""
+
+
+@show_run.command()
+def _print_run(target: Terminal, reply: RunSeen) -> None:
+    if not target.as_json:
+        target.show(
+            list(map(_event_row, reply.events)), ("time", "step", "event", "state", "value")
+        )
+    summary = "\n".join(_summary_lines(reply)).splitlines()
+    target.print_lines(reply, summary if target.is_for_people else ())
+
+
+def _event_row(event: Event) -> dict[str, str]:
+    value = event.error or event.value
+    return {
+        "time": _utc_time(event.at_ms),
+        "step": event.step,
+        "event": event.title,
+        "state": event.state,
+        "value": value if len(value) <= CELL_MAX else f"{value[: CELL_MAX - 1]}…",
+    }
+
+
+def _summary_lines(seen: RunSeen) -> list[str]:
+    lines = [f"{seen.state}: {seen.reason}" if seen.reason else seen.state]
+    if seen.earlier:
+        lines.append(f"{seen.earlier} earlier events are not shown; see --count.")
+    for event in seen.waits_for:
+        until = f" until {_utc_time(event.due_ms)}" if event.due_ms else ""
+        lines.append(f"Waiting in step {event.step}: {event.title}{until}")
+    if seen.workers == 0 and seen.state in {"RUNNING", "PAUSED"}:
+        lines.append(
+            "No worker is available for this workflow. To continue the run, start a worker that "
+            "imports the workflow."
+        )
+    failed = [event for event in seen.events if event.stack]
+    if seen.state != "SUCCESS" and failed:
+        # A step's stack shows the cause; the run's own shows only where the step was called.
+        lines.append(next((one for one in reversed(failed) if one.step), failed[-1]).stack)
+    return lines
+
+
+def _utc_time(ms: int) -> str:
+    try:
+        return f"{datetime.fromtimestamp(ms / 1000, UTC):%Y-%m-%d %H:%M:%S}Z"
+    except (ValueError, OverflowError, OSError):
+        return str(ms)
