@@ -116,13 +116,15 @@ class AmqpSection:
         128 * KIB,
         "The node proposes this maximum frame size to clients.",
         within=(4096, 16 * MIB),
-        at_limit="If a frame is larger, the node closes the connection (501 FRAME_ERROR).",
+        at_limit="If a client sends a larger frame, the node closes the connection with 501"
+        " FRAME_ERROR.",
     )
     channel_max: int = INTEGER(
         2047,
         "A connection can have this many channels open at the same time.",
         within=(1, 65535),
-        at_limit="If a client opens more, the node closes the connection (530 NOT_ALLOWED).",
+        at_limit="If a client exceeds the limit, the node closes the connection with 530"
+        " NOT_ALLOWED.",
     )
     handshake_timeout_s: float = SECONDS(
         10.0,
@@ -140,7 +142,8 @@ class AmqpSection:
         128 * MIB,
         "The node accepts message bodies up to this size.",
         within=(1, 128 * MIB),
-        at_limit="If a body is larger, the node closes the channel (406 PRECONDITION_FAILED).",
+        at_limit="If a client sends a larger body, the node closes the channel with 406"
+        " PRECONDITION_FAILED.",
     )
     backlog: int = INTEGER(
         1024,
@@ -170,7 +173,8 @@ class MqttSection:
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "The node listens here for MQTT with TLS, using AMQP's certificate. Port 8883 is common.",
+        "The node listens here for MQTT with TLS. The usual port is 8883. The certificates are"
+        " those of the section `amqp`.",
     )
     websocket: bool = BOOLEAN(
         False,
@@ -195,7 +199,8 @@ class StompSection:
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "The node listens here for STOMP with TLS, using AMQP's certificate. Port 61614 is common.",
+        "The node listens here for STOMP with TLS. The usual port is 61614. The certificates are"
+        " those of the section `amqp`.",
     )
     websocket: bool = BOOLEAN(
         False,

@@ -57,7 +57,9 @@ class NodeSection:
         "This is the node's permanent number in its cluster. No other node ever gets it.",
         within=(1, 65535),
     )
-    name: str = NAME("node-1", "This is the node's display name.", default_text="node-ID")
+    name: str = NAME(
+        "node-1", "Logs and lists show the node under this name.", default_text="node-ID"
+    )
     data_dir: Path = FOLDER(
         Path(".leveret/node-1"),
         "This folder holds everything that must survive a restart. Only one node can use a data"
@@ -84,12 +86,13 @@ class NodeSection:
     cluster: tuple[Member, ...] = MEMBERS(
         (),
         "For a cluster with fixed members, list them all here, including this node. The list must"
-        " be the same on all nodes. Without `cluster` or `join`, the node runs alone.",
+        " be the same on all nodes. If you set neither `cluster` nor `join`, the node runs alone.",
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
-        "To join a cluster, set this to the `peers.listen` address of any member. It is used only"
-        " with an empty data folder, so keep it for a lost disk. The cluster chooses the `id`.",
+        "To join a cluster, set this to the `peers.listen` address of any member. The node uses"
+        " this setting only if its data folder is empty. Keep the setting, so that the node can"
+        " join again after it has lost its disk. The cluster chooses the node's `id`.",
     )
     token: bytes = TOKEN(
         b"",
@@ -189,7 +192,9 @@ class ManagementSection:
         " management page is off.",
     )
     tls_listen: tuple[Address, ...] = ADDRESSES(
-        (), "The node listens here for HTTPS, using AMQP's certificate. The usual port is 15671."
+        (),
+        "The node listens here for HTTPS. The usual port is 15671. The node uses"
+        " `amqp.tls_certificate` and `amqp.tls_key`.",
     )
     metrics_listen: tuple[Address, ...] = ADDRESSES(
         (),
@@ -436,7 +441,9 @@ class LoggingSection:
         choices=("text", "json"),
     )
     color: bool = BOOLEAN(
-        True, "If true, the log uses colours on a terminal, unless the variable NO_COLOR is set."
+        True,
+        "If true, the log uses colours on a terminal, unless the variable NO_COLOR is set. Log"
+        " files never have colours.",
     )
 
 
