@@ -6,6 +6,7 @@ import inspect
 import json
 import sys
 from collections.abc import Callable, Iterator
+from functools import wraps
 from typing import Any, Literal, get_args, get_origin
 
 import click
@@ -49,6 +50,7 @@ def handler_command(
     takes_all = any(one.kind is one.VAR_KEYWORD for one in wanted.values())
 
     @connect
+    @wraps(handler.run)
     def run(*, target: Terminal, **arguments: object) -> None:
         if "reply" in wanted:
             own = {name: one for name, one in arguments.items() if name in operation.parameters}
