@@ -159,6 +159,24 @@ def test_amqp_imports_the_standard_library_and_itself_alone(path: Path) -> None:
     assert foreign == set()
 
 
+def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
+    # The broker and all protocols share the errors and the format of stored messages.
+    shared = re.compile(
+        r"leveret\.amqp(\.(definitions|editing|errors|fields|properties)(\.\w+)?"
+        r"|\.delivery(\.(Record|encode_records?|encode_route|places_of|\w*with_\w+))?"
+        r"|\.events(\.split_route)?)?"
+    )
+    guilty = [
+        f"{name(path)} imports {imported}"
+        for path in PRODUCT
+        if re.match(r"leveret\.(broker|protocols\.(?!amqp091))", module(path))
+        for imported in imports(path, for_types=True)
+        if re.match(r"leveret\.(amqp|protocols\.amqp091)\b", imported)
+        and not shared.fullmatch(imported)
+    ]
+    assert guilty == []
+
+
 def test_the_actor_kernel_imports_trio_and_outcome_alone() -> None:
     paths = [path for path in PRODUCT if "actors" in path.parts]
     foreign = set().union(*map(top_level, paths)) - set(sys.stdlib_module_names)

@@ -23,7 +23,6 @@ from leveret.broker.catalog_follower import CatalogFollower
 from leveret.broker.clients.flow import Flow
 from leveret.broker.clients.services import Services
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.connection import ConnectionActor
 from leveret.broker.connections.conversation import Conversation
 from leveret.broker.connections.messages import Received
 from leveret.broker.connections.serving import CONNECTION_MAILBOX_MAX
@@ -37,6 +36,7 @@ from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import AnyCommand, Bootstrap, RegisterNode
 from leveret.catalog.model import PasswordHash, Queue
 from leveret.consensus import Durability
+from leveret.protocols.amqp091.connection import Amqp091Connection
 from leveret.protocols.amqp10.filters import compile_selector
 from leveret.protocols.stream.messages import record_of
 from leveret.server.environment import REAL
@@ -318,7 +318,7 @@ class Lab:
             timers=self.timers,
             random_bytes=bytes,
         )
-        self.connections: dict[Client, ConnectionActor] = {}
+        self.connections: dict[Client, Amqp091Connection] = {}
         self._number = 0
 
     async def start(self) -> None:
@@ -358,12 +358,13 @@ class Lab:
             vhost="/",
             heartbeat_s=heartbeat_s,
             capabilities={"consumer_cancel_notify": True, "connection.blocked": True},
+            protocol="AMQP 0-9-1",
         )
         self.directory.tallies.enter(session.number, session.user, session.vhost)
         holder: list[Client] = []
 
-        def make() -> ConnectionActor:
-            actor = ConnectionActor(
+        def make() -> Amqp091Connection:
+            actor = Amqp091Connection(
                 Conversation(
                     session, protocol, holder[0], flow, self.services, self.nursery, hang_up
                 )

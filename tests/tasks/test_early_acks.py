@@ -5,8 +5,7 @@ from collections import Counter
 import pytest
 import trio
 
-from leveret.broker.channels.operations import acks
-from leveret.broker.connections import greeting
+from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
@@ -67,10 +66,12 @@ async def test_each_task_starts_once_in_a_rolling_restart(autojump_clock):
 
 @pytest.mark.parametrize("is_leveret", [True, False])
 async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeypatch, is_leveret):
-    starts, requests, tags_of = Counter(), [], acks._tags_of
-    monkeypatch.setattr(acks, "_tags_of", lambda method: requests.append(1) or tags_of(method))
+    starts, requests, tags_of = Counter(), [], confirmed_acks._tags_of
+    monkeypatch.setattr(
+        confirmed_acks, "_tags_of", lambda method: requests.append(1) or tags_of(method)
+    )
     if not is_leveret:
-        monkeypatch.delitem(greeting.CAPABILITIES, "confirmed_acks")
+        monkeypatch.delitem(handshake.CAPABILITIES, "confirmed_acks")
     app = farm(starts, seconds=10)
     async with broker() as node, worker(app, node.url, concurrency=50):
         await call(app, 500)

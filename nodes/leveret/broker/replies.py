@@ -20,7 +20,6 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from leveret.actors import Ref, tell
-from leveret.amqp.delivery import DeliverEncoder
 from leveret.transport import NodeId, Peers
 
 from .publishing.run import MESSAGE_BYTES, ConnectionMessage, PublishRun, Returned
@@ -42,7 +41,7 @@ _KEY: Final = re.compile(r"([0-9]{1,5})\.([0-9]+\.[A-Za-z0-9_-]+)")
 class ReplyConsumer:
     """The consumer of one channel's replies."""
 
-    __slots__ = ("channel", "connection", "encoder", "key", "name", "tag", "vhost", "waiting_bytes")
+    __slots__ = ("channel", "connection", "key", "name", "tag", "vhost", "waiting_bytes")
 
     def __init__(
         self, connection: Ref[ConnectionMessage], channel: int, *, tag: str, vhost: str, key: str
@@ -54,7 +53,6 @@ class ReplyConsumer:
         self.key = key
         """Node, number and secret: what other names do not have behind `PREFIX`."""
         self.name = PREFIX + key
-        self.encoder = DeliverEncoder(channel, tag)
         self.waiting_bytes = 0
         """Replies in the connection's mailbox."""
 

@@ -15,7 +15,6 @@ from urllib.parse import parse_qsl
 import trio
 
 from leveret.actors import paced
-from leveret.amqp import spec
 from leveret.amqp.errors import AmqpError
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.operations import asking, bindings, exchanges, naming, queues
@@ -96,10 +95,9 @@ class _Call:
                 return _counted(purged.messages)
             case "PUT", ["exchanges", name]:
                 given: dict[str, Any] = {"durable": True} | _fields(body, _EXCHANGE)
-                declare = spec.ExchangeDeclare(exchange=_name(name), **given)
-                await exchanges.declare_exchange(channel, declare)
+                await exchanges.declare_exchange(channel, _name(name), **given)
             case "DELETE", ["exchanges", name]:
-                await exchanges.delete_exchange(channel, spec.ExchangeDelete(exchange=_name(name)))
+                await exchanges.delete_exchange(channel, _name(name))
             case "POST", ["bindings"]:
                 await self._bind(body)
             case "GET", ["bindings"]:
@@ -132,9 +130,7 @@ class _Call:
             raise ControlError("malformed", "declare queue with empty name not allowed")
         known = await self._ask(list_queues, vhost=self._vhost, names=[name], counts=False)
         given.setdefault("durable", True)
-        await queues.declare_queue(
-            self._channel, spec.QueueDeclare(queue=name, nowait=True, **given)
-        )
+        await queues.declare_queue(self._channel, name, **given)
         seen = await self._find_queue(name, counts=bool(known.rows))
         return Response(200 if known.rows else 201, self._shown(seen))
 
@@ -181,13 +177,8 @@ class _Call:
                 "destination_queue or destination_exchange",
             )
         source, key, arguments, destination = (given[name] for name in needed)
-        common = {"routing_key": key, "arguments": arguments}
-        if kind == "queue":
-            bind = spec.QueueBind(queue=destination, exchange=source, **common)
-            await bindings.bind_queue(self._channel, bind)
-        else:
-            link = spec.ExchangeBind(destination=destination, source=source, **common)
-            await bindings.bind_exchange(self._channel, link)
+        bind = bindings.bind_queue if kind == "queue" else bindings.bind_exchange
+        await bind(self._channel, destination, source, key, arguments)
 
     async def _find_bindings(self, given: Mapping[str, str]) -> list[Binding]:
         """Return the bindings with a source (`src`), destination (`dstq` or `dste`) and `key`."""
@@ -209,16 +200,11 @@ class _Call:
         async for one in paced(await self._find_bindings(given)):
             if _digest(one) != given.get("args", ""):
                 continue
-            common: dict[str, Any] = {
-                "routing_key": one.routing_key,
-                "arguments": decode_arguments(one.arguments),
-            }
-            if one.kind == "queue":
-                unbind = spec.QueueUnbind(queue=one.destination, exchange=one.source, **common)
-                await bindings.bind_queue(self._channel, unbind)
-            else:
-                cut = spec.ExchangeUnbind(destination=one.destination, source=one.source, **common)
-                await bindings.bind_exchange(self._channel, cut)
+            bind = bindings.bind_queue if one.kind == "queue" else bindings.bind_exchange
+            arguments: Mapping[str, Any] = decode_arguments(one.arguments)
+            await bind(
+                self._channel, one.destination, one.source, one.routing_key, arguments, unbind=True
+            )
 
 
 def _fields(body: object, kinds: Mapping[str, type]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.broker.connections.certificates import LoginFrom
-from leveret.broker.connections.dialect import AMQP, Dialect
+from leveret.broker.connections.dialect import Dialect
 from leveret.broker.connections.greeting import Greeting
 from leveret.broker.connections.listener import Listener, ListenerConfig
 from leveret.node.configuration.sections import is_any
@@ -19,6 +19,7 @@ from leveret.node.machine.descriptor_limit import descriptors_for
 from leveret.node.members.membership import is_local
 from leveret.node.tls import ClientCertificates
 from leveret.node.version import version
+from leveret.protocols.amqp091.connection import AMQP
 from leveret.protocols.amqp10.door import BEGINNINGS, amqp10
 from leveret.protocols.mqtt.door import mqtt
 from leveret.protocols.stomp.connection import stomp

@@ -16,10 +16,10 @@ from leveret.broker.clients.flow import Flow
 from leveret.testing import blocking
 
 PLACES = {
-    "a method": [(Channel, "receive")],
+    "a method": [(Channel, "publish")],
     "a flush": [(Settling, "settle_now")],
-    "a method, and then the clean-up": [(Channel, "receive"), (Channel, "close")],
-    "an operation": [(queues, "_make_queue")],
+    "a method, and then the clean-up": [(Channel, "publish"), (Channel, "close")],
+    "an operation": [(queues, "declare_queue")],
     "the reader": [(Flow, "go")],
     "a task": [(Channel, "idle")],
 }

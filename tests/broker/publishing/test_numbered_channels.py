@@ -6,10 +6,10 @@ import pytest
 
 from leveret.amqp import spec
 from leveret.amqp.events import Ack
-from leveret.broker.connections.greeting import CAPABILITIES
 from leveret.broker.publishing.numbering import Numbering
 from leveret.broker.publishing.run import PublishRun
 from leveret.broker.queues.intake import origins_of
+from leveret.protocols.amqp091.handshake import CAPABILITIES
 from tests.broker.node_lab import Client, Lab, lab
 
 

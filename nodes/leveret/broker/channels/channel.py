@@ -1,51 +1,49 @@
-"""One channel: what its methods mean.
+"""A channel, which handles a client's requests in order, whatever the client's protocol is.
 
-A plain object inside its connection's actor.  Methods are handled in the order in which they
-come; one that must wait (a declare for the catalog, a consume for the queue's leader) runs as an
-*operation* beside the actor, and what follows on the channel waits behind it.  Deliveries and
-confirms go on meanwhile.
+A channel is a plain object inside its connection's actor. A request that has to wait, such as a
+declaration, runs as an *operation* outside the actor. Later requests wait in the channel's backlog
+until the operation has finished. Deliveries and confirms continue meanwhile.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple, TypeAlias
 
 import trio
 
 from leveret.actors import tell
-from leveret.amqp import errors, spec
-from leveret.amqp.events import Ack, Publish
-from leveret.amqp.method import Method
+from leveret.amqp import errors
+from leveret.amqp.events import split_route
 from leveret.broker.publishing.numbering import Numbering
 from leveret.broker.publishing.run import MESSAGE_BYTES
 from leveret.broker.queues.messages import ConsumerTimedOut, LocalConsumer, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 
-from .causes import caused
-from .confirms import Confirms
-from .operations import operation_of
 from .operations.asking import error_of
 from .operations.exchanges import find_exchange
 from .seams import Connection
 from .state import ChannelState
+from .transaction import End
 
 log = logging.getLogger(__name__)
 
+Reply: TypeAlias = Callable[[], None]
+"""Writes the reply to a request. It is called inside the connection's actor."""
 
-class OperationDone:
-    """To the channel's connection: the outcome of the operation that was under way."""
 
-    __slots__ = ("channel", "outcome")
+class OperationDone(NamedTuple):
+    """Tells a connection that the operation of one of its channels has finished."""
 
-    def __init__(self, channel: Channel, outcome: Method | errors.AmqpError | None) -> None:
-        self.channel = channel
-        self.outcome = outcome
+    channel: Channel
+    outcome: Reply | errors.AmqpError | None
 
 
 class Channel(ChannelState):
-    """See the module."""
+    """Publishes, settles and runs operations, in the order in which the client asked for them."""
 
     def __init__(
         self,
@@ -56,139 +54,84 @@ class Channel(ChannelState):
         numbering: Numbering | None = None,
     ) -> None:
         super().__init__(number, epoch, connection, numbering=numbering)
-        self._backlog: deque[Publish | Ack | Method] = deque()
-        self._operating: type[Method] | None = None
-        """The method whose operation is under way; what comes behind it is kept."""
+        self._backlog: deque[tuple[Callable[[], None], int]] = deque()
+        """The requests that wait for the operation, each with the memory that it takes."""
+        self._is_busy = False
+        """An operation is running."""
         self._operation = trio.CancelScope()
-        """Around it."""
         self._operated = trio.Event()
         self._untold_cancels: list[str] = []
         """Consumers that the client hears of behind the answer to the operation."""
 
-    def receive(self, event: Publish | Ack | Method) -> None:
-        """Handle a method or a publish, or keep it until the operation before it is done.
+    def publish(self, route: bytes, header: bytes, body: bytes, *, mandatory: bool) -> None:
+        """Publish a message after all earlier requests. See `Publishing.publish`.
 
         Raises:
-            AmqpError: it closes the channel or the connection, as its scope says.
+            AmqpError: the message is refused at once. A later refusal goes to `fail`.
         """
-        if self._operating is not None:
-            self._backlog.append(event)
-            is_published = type(event) is Publish
-            self.connection.flow.kept(_kept_bytes(event), is_published=is_published)
-        elif type(event) is Publish:
-            if not self.publishing.publish(event):
-                # Its exchange may be so new that this node has not heard of it.
-                self._backlog.appendleft(event)
-                self.connection.flow.kept(_kept_bytes(event), is_published=True)
-                self._operate(spec.BasicPublish, find_exchange(self, event.exchange))
-        elif type(event) is Ack:
-            self.settling.take(event.delivery_tag, "ack", multiple=event.multiple)
-        elif isinstance(event, Method):
+        if not self._is_busy and self.publishing.publish(route, header, body, mandatory=mandatory):
+            return
+        self._defer(partial(self.publish, route, header, body, mandatory=mandatory), body)
+        if not self._is_busy:
+            # The exchange may be so new that this node doesn't know it yet. Look it up, and then
+            # try this message again before any other request.
+            self._backlog.rotate()
+            self._operate(find_exchange(self, split_route(route)[0]))
+
+    def settle(self, tag: int, end: End) -> None:
+        """Acknowledge, reject or requeue a delivery after all earlier requests.
+
+        Raises:
+            AmqpError: see `Settling.take`. A later refusal goes to `fail`.
+        """
+        if self._is_busy:
+            self._defer(partial(self.settle, tag, end))
+            return
+        if end != "ack":
             self.publishing.send_run()
-            self._method(event)
+        self.settling.take(tag, end, multiple=False)
 
-    def takes_alike(self, events: list[Publish]) -> bool:
-        """Take publishes with the same route and flags as the last one; False if none is taken."""
-        return self._operating is None and self.publishing.extend_run(events)
+    def fail(self, error: errors.AmqpError) -> None:
+        """Report that a request has failed, after the confirms of all earlier messages."""
+        if self.publishing.owes:
+            self._operate(_refuse(error))
+        else:
+            self._report_error(error)
 
-    def _method(self, method: Method) -> None:
-        match method:
-            case spec.BasicPublish():  # of a large message, whose body is to come
-                self.connection.rights.publish_actor(method.exchange, method.routing_key)
-            case spec.BasicNack() | spec.BasicReject():
-                self.settling.take(
-                    method.delivery_tag,
-                    "requeue" if method.requeue else "reject",
-                    multiple=isinstance(method, spec.BasicNack) and method.multiple,
-                )
-            case spec.BasicQos():
-                self._qos(method)
-            case spec.ConfirmSelect():
-                if self.transaction.is_selected:
-                    raise errors.precondition_failed("cannot switch from tx to confirm mode")
-                if self.publishing.confirms is None:
-                    self.publishing.confirms = Confirms()
-                if not method.nowait:
-                    self._answer(method, spec.ConfirmSelectOk())
-            case spec.BasicRecover() | spec.BasicRecoverAsync():
-                if not method.requeue:
-                    raise errors.not_implemented("requeue=false")
-                self.settling.recover()
-                if isinstance(method, spec.BasicRecover):
-                    self._answer(method, spec.BasicRecoverOk())
-            case spec.ChannelFlow():
-                if not method.active:
-                    raise errors.not_implemented("active=false")
-                self._answer(method, spec.ChannelFlowOk(active=True))
-            case spec.AccessRequest():
-                self._answer(method, spec.AccessRequestOk(ticket=1))
-            case spec.TxSelect():
-                if self.publishing.confirms is not None:
-                    raise errors.precondition_failed("cannot switch from confirm to tx mode")
-                self.transaction.is_selected = True
-                self._answer(method, spec.TxSelectOk())
-            case spec.TxRollback():
-                self.transaction.check()
-                self.settling.roll_back()
-                self._forget_transaction()
-                self._answer(method, spec.TxRollbackOk())
-            case _:
-                if isinstance(method, spec.QueueDeclare):
-                    self.services.counters.queues_declared += 1
-                operation = operation_of(self, method)
-                if operation is None:
-                    raise errors.not_implemented(method.NAME)
-                self.settling.settle_now()
-                self._operate(type(method), operation(self, method))
+    def flush(self) -> None:
+        """Pass the buffered publishes to their exchange, and the settlements to their queues."""
+        self.publishing.send_run()
+        self.settling.settle_now()
 
-    def _qos(self, method: spec.BasicQos) -> None:
-        if method.prefetch_size:
-            message = f"prefetch_size!=0 ({method.prefetch_size})"
-            raise errors.not_implemented(message)
-        if not method.is_global:
-            self.prefetch = method.prefetch_count
-        self.settling.limit(method.prefetch_count if method.is_global else 0)
-        self._answer(method, spec.BasicQosOk())
+    def _report_error(self, error: errors.AmqpError) -> None:
+        self.connection.on_channel_error(self.number, error)
 
     def _forget_transaction(self) -> None:
         self.connection.flow.unheld(self.transaction.cost_bytes)
         self.transaction.clear()
 
-    def _answer(self, asked: Method, answer: Method) -> None:
-        """Answer a method that is done, in its turn."""
-        if self.publishing.owes:
-            self._operate(type(asked), _say(answer))
-        else:
-            self.publishing.answer()
-            self.write(answer)
-
-    def fails_later(self, error: errors.AmqpError) -> bool:
-        """Whether an error that `receive` raised has to wait for the answers to earlier messages.
-
-        If so, `operated` raises it again in its turn.
-        """
-        if self.publishing.owes:
-            self._operate(spec.ChannelClose, _refuse(error))
-        return self.publishing.owes
-
     # Operations
 
-    def _operate(self, kind: type[Method], operation: Awaitable[Method | None]) -> None:
+    def _defer(self, request: Callable[[], None], body: bytes | None = None) -> None:
+        """Add a request to the backlog. `body` is the message's, if the request is a publish."""
+        size_bytes = MESSAGE_BYTES + len(body or b"")
+        self._backlog.append((request, size_bytes))
+        self.connection.flow.kept(size_bytes, is_published=body is not None)
+
+    def _operate(self, operation: Awaitable[Reply | None]) -> None:
         """Run an operation beside the connection's actor; its outcome comes back as a message."""
-        self._operating, self._operation = kind, trio.CancelScope()
+        self._is_busy, self._operation = True, trio.CancelScope()
         self.connection.beside(self._run(self._operation, operation))
 
-    async def _run(self, scope: trio.CancelScope, operation: Awaitable[Method | None]) -> None:
-        outcome: Method | errors.AmqpError | None = None
+    async def _run(self, scope: trio.CancelScope, operation: Awaitable[Reply | None]) -> None:
+        outcome: Reply | errors.AmqpError | None = None
         with scope:
             outcome = await self._outcome(operation)
             if outcome is not None:
                 await self.publishing.all_answered()
         tell(self.connection.ref, OperationDone(self, outcome))
 
-    async def _outcome(
-        self, operation: Awaitable[Method | None]
-    ) -> Method | errors.AmqpError | None:
+    async def _outcome(self, operation: Awaitable[Reply | None]) -> Reply | errors.AmqpError | None:
         try:
             return await operation
         except errors.AmqpError as error:
@@ -203,46 +146,33 @@ class Channel(ChannelState):
             )
             return errors.internal_error()
 
-    def operated(self, outcome: Method | errors.AmqpError | None) -> None:
-        """Take the outcome of the operation, and go on with what waits behind it.
-
-        Raises:
-            AmqpError: the operation's, or that of one of the methods behind it.
-        """
-        operated, self._operating = self._operating, None
+    def operated(self, outcome: Reply | errors.AmqpError | None) -> None:
+        """Report the outcome of the operation, and continue with the backlog."""
+        self._is_busy = False
         if outcome is not None:
             self.publishing.answer()
-        if isinstance(outcome, errors.AmqpError):
-            if outcome.class_id or operated is None:
-                raise outcome
-            raise outcome.caused_by(operated.CLASS_ID, operated.METHOD_ID)
-        if outcome is not None:
-            if isinstance(outcome, spec.BasicCancelOk):
-                self.consuming.forget(outcome.consumer_tag)
-                if outcome.consumer_tag in self._untold_cancels:
-                    self._untold_cancels.remove(outcome.consumer_tag)
-            self.write(outcome)
-            if isinstance(outcome, spec.BasicConsumeOk):
-                self.consuming.ready(outcome.consumer_tag)
+            if isinstance(outcome, errors.AmqpError):
+                self._report_error(outcome)
+                return
+            outcome()
         untold, self._untold_cancels = self._untold_cancels, []
         for tag in untold:
-            self.connection.write_cancel(self.number, tag)
-        while self._backlog and self._operating is None:
-            event = self._backlog.popleft()
-            self.connection.flow.taken(_kept_bytes(event))
+            self.connection.on_cancel(self.number, tag)
+        while self._backlog and not self._is_busy:
+            request, size_bytes = self._backlog.popleft()
+            self.connection.flow.taken(size_bytes)
             try:
-                self.receive(event)
+                request()
             except errors.AmqpError as error:
-                named = caused(error, event)
-                if not self.fails_later(named):
-                    raise named from None
-        if self._operating is None:
+                self.fail(error)
+                return
+        if not self._is_busy:
             self._operated.set()
 
     async def idle(self) -> None:
         """Wait until all that the client asked for on this channel is done."""
         while not self.is_closed:
-            if self._operating is not None:
+            if self._is_busy:
                 if self._operated.is_set():
                     self._operated = trio.Event()
                 await self._operated.wait()
@@ -258,8 +188,8 @@ class Channel(ChannelState):
         if not self.consuming.cancelled(uid, consumer):
             return
         tag = consumer.tag or ""
-        if self._operating is None:
-            self.connection.write_cancel(self.number, tag)
+        if not self._is_busy:
+            self.connection.on_cancel(self.number, tag)
         else:
             # Who deletes the queue hears that first, as of RabbitMQ: py-amqp's consumers fail else.
             self._untold_cancels.append(tag)
@@ -276,26 +206,14 @@ class Channel(ChannelState):
         """
         self.is_closed = True
         self._operation.cancel()
-        self.publishing.send_run()
-        self.settling.settle_now()
+        self.flush()
         self.consuming.close(has_crashed=has_crashed)
         self._forget_transaction()
-        self.connection.flow.taken(sum(map(_kept_bytes, self._backlog)))
+        self.connection.flow.taken(sum(size_bytes for _, size_bytes in self._backlog))
         self._backlog.clear()
         self.publishing.close()
         self._operated.set()
 
 
-async def _say(answer: Method) -> Method:
-    """The operation of a method that is done but for its answer."""
-    return answer
-
-
-async def _refuse(error: errors.AmqpError) -> Method | None:
-    """The operation of what is refused."""
+async def _refuse(error: errors.AmqpError) -> None:
     raise error
-
-
-def _kept_bytes(event: Publish | Ack | Method) -> int:
-    """Return what an event counts while it waits behind an operation."""
-    return MESSAGE_BYTES + (len(event.body) if type(event) is Publish else 0)

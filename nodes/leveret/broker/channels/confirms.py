@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 
 class Confirm(NamedTuple):
-    """One basic.ack or basic.nack to the publisher."""
+    """The outcome of the message `tag`, or of all messages up to it if `multiple` is set."""
 
     tag: int
     multiple: bool
     refused: bool
     returned: bytes | None = None
-    """The message, if a basic.return goes before."""
+    """The message, if it was mandatory and no queue took it."""
 
 
 class Done(NamedTuple):

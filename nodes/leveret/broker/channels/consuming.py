@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from weakref import WeakMethod
 
-from leveret.amqp.delivery import Record, encode_get_ok, header_with_long
+from leveret.amqp.delivery import Record, header_with_long
 from leveret.broker.queues.messages import Adjust, Attach, Credit, GiveBack, LocalConsumer, unseen
 from leveret.broker.stream_arguments import OFFSET
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.protocol import Got
     from leveret.broker.replies import Replies, ReplyConsumer
 
-    from .seams import Connection
+    from .seams import Connection, Encoder
     from .settling import Settling
 
 
@@ -49,6 +49,7 @@ class Consuming:
         """Of what basic.get took, by queue and whether it is not acknowledged."""
         self.replies: ReplyConsumer | None = None
         """The consumer of direct reply-to."""
+        self._reply_encoder: Encoder | None = None
         self._tag = 0
 
     # Consumers
@@ -60,7 +61,7 @@ class Consuming:
         """
         entry = self._consumers.get(tag)
         if entry is None:  # its queue was deleted while consume-ok was on the way
-            self._connection.write_cancel(self._channel, tag)
+            self._connection.on_cancel(self._channel, tag)
             return
         entry.is_ready = True
         tell_of_consumer(self._connection, self._channel, "consumer.created", entry)
@@ -106,6 +107,11 @@ class Consuming:
             for message in entry.early:
                 self._refuse(message)
             self._settling.leave(entry.consumer, entry.uid)
+
+    def consume_replies(self, consumer: ReplyConsumer) -> None:
+        """Make `consumer` the channel's consumer of direct reply-to."""
+        self.replies = consumer
+        self._reply_encoder = self._connection.encoder_of(self._channel, consumer.tag)
 
     def forget_replies(self) -> None:
         """Take the consumer of direct reply-to out, if there is one."""
@@ -284,7 +290,8 @@ class Consuming:
         """Write replies, unless their consumer is cancelled meanwhile."""
         if message.consumer is not self.replies:
             return
-        encoder, frame_max = message.consumer.encoder, self._connection.frame_max
+        encoder, frame_max = self._reply_encoder, self._connection.frame_max
+        assert encoder is not None
         for record in message.records:
             self._tag += 1
             encoder.append(self._connection.out, self._tag, False, record, frame_max)
@@ -311,21 +318,12 @@ class Consuming:
             entry = self.holders[uid, no_ack] = ConsumerEntry(uid, consumer, None, 0)
         return entry
 
-    def write_got(self, entry: ConsumerEntry, got: Got) -> None:
-        """Send the message that basic.get took."""
+    def register_get(self, entry: ConsumerEntry, got: Got) -> int:
+        """Record that the client receives a single message, and return its delivery tag."""
         self._tag += 1
         no_ack, entry.consumer.got = entry.consumer.no_ack, None
         self._counters.get(self._counts, entry.uid, redelivered=got.redelivered, no_ack=no_ack)
         if not no_ack:
             self._settling.unacked[self._tag] = Unacked(entry.uid, got.sequence, entry.consumer)
-        self._connection.out.append(
-            encode_get_ok(
-                self._channel,
-                self._tag,
-                got.record,
-                redelivered=got.redelivered,
-                message_count=got.ready,
-                frame_max=self._connection.frame_max,
-            )
-        )
         self._trace(entry, [got.sequence], [got.record], [got.redelivered])
+        return self._tag

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from leveret.actors import tell
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.delivery import encode_record, encode_records
+from leveret.amqp.events import split_route
 from leveret.amqp.properties import flags
 from leveret.broker.publishing.run import Origin, PublishRun
 from leveret.broker.tracing.marks import OUTCOMES
@@ -21,7 +21,6 @@ from .telling import origin_of
 
 if TYPE_CHECKING:
     from leveret.actors import Ref
-    from leveret.amqp.events import Publish
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.publishing.numbering import Numbering
 
@@ -45,8 +44,6 @@ COPIES_MAX: Final = 256
 """Routing keys in CC and BCC: each may mean a copy of the message."""
 COPY_WORDS_MAX: Final = 4096
 """Words in all of these keys: each topic exchange on the way reads every word in one step."""
-
-_header_of, _body_of = attrgetter("header"), attrgetter("body")
 
 
 class Publishing:
@@ -104,28 +101,29 @@ class Publishing:
         self._is_closed = False
         self._has_published = False
 
-    def publish(self, event: Publish) -> bool:
+    def publish(self, route: bytes, header: bytes, body: bytes, *, mandatory: bool) -> bool:
         """Take a message from the client, unless this node knows no such exchange (False).
+
+        route: the exchange and routing key, from `encode_route`. header: the encoded properties.
 
         Raises:
             AmqpError: it is refused.
         """
-        if event.immediate:
-            raise errors.not_implemented("immediate=true")
         version = self._directory.version
         if version != self._routes_version:
             self._routes.clear()
             self._routes_version = version
-        known = self._routes.get(event.route)
+        known = self._routes.get(route)
         if known is None:
             self.send_run()
-            actor = self._rights.publish_actor(event.exchange, event.routing_key)
+            exchange, routing_key = split_route(route)
+            actor = self._rights.publish_actor(exchange, routing_key)
             if actor is None:
                 return False
             if len(self._routes) >= ROUTES_MAX:
                 self._routes.clear()
-            known = self._routes[event.route] = (event.exchange, event.routing_key, actor)
-        header, has_lives, is_recorded, copies = event.header, False, False, NO_COPIES
+            known = self._routes[route] = (exchange, routing_key, actor)
+        has_lives, is_recorded, copies = False, False, NO_COPIES
         if flags(header) & LOOKED_AT:
             is_recorded = any(map(header.__contains__, self._recorder.signs))
             header, has_lives, copies = checked(
@@ -139,9 +137,9 @@ class Publishing:
                 self.send_run()
                 for key in copies:
                     # Refused by RabbitMQ from 4.0 on: a copy is a publish with another key.
-                    self._rights.publish_actor(event.exchange, key)
+                    self._rights.publish_actor(known[0], key)
         run = self.run
-        if run is None or self._run_key != (event.route, event.mandatory):
+        if run is None or self._run_key != (route, mandatory):
             if run is not None:
                 self.send_run()
             if self._transaction.is_selected:
@@ -153,19 +151,19 @@ class Publishing:
                 epoch=self._epoch,
                 exchange=known[0],
                 routing_key=known[1],
-                mandatory=event.mandatory,
+                mandatory=mandatory,
                 first_confirm=0 if self.confirms is None else self.confirms.issued + 1,
                 numbering=None if self.confirms is None else self._numbering,
             )
             if self._directory.firehose.traced:
                 run.origin = origin_of(self._connection, self._channel)
-            self._run_key = (event.route, event.mandatory)
+            self._run_key = (route, mandatory)
         if self.confirms is not None:
             self.confirms.issued += 1
-        record = encode_record(event.route, header, event.body)
+        record = encode_record(route, header, body)
         run.records.append(record)
         run.size_bytes += len(record)
-        self._counters.take(len(event.body))
+        self._counters.take(len(body))
         if has_lives:
             run.has_lives = True
         if is_recorded:
@@ -175,18 +173,19 @@ class Publishing:
             self.send_run()
         return True
 
-    def extend_run(self, events: list[Publish]) -> bool:
+    def extend_run(
+        self, route: bytes, headers: list[bytes], bodies: list[bytes], *, mandatory: bool
+    ) -> bool:
         """Do as `publish` for messages with the route and flags of the last one, all at once.
 
         Returns False and takes none if any of them needs a closer look.
         """
-        run, headers = self.run, list(map(_header_of, events))
-        if run is None or self._run_key != (events[0].route, events[0].mandatory):
+        run = self.run
+        if run is None or self._run_key != (route, mandatory):
             return False
-        if events[0].immediate or any(flags(header) & LOOKED_AT for header in set(headers)):
+        if any(flags(header) & LOOKED_AT for header in set(headers)):
             return False
-        bodies = list(map(_body_of, events))
-        records = encode_records(events[0].route, headers, bodies)
+        records = encode_records(route, headers, bodies)
         if self.confirms is not None:
             self.confirms.issued += len(records)
         run.records += records
@@ -269,7 +268,7 @@ class Publishing:
                 self.confirms.done(run.first_confirm + taken, count - taken, refused=True)
             return
         for record in returned:
-            self._connection.write_return(self._channel, record)
+            self._connection.on_return(self._channel, record)
         if run.refused and self._transaction.is_selected:
             self._transaction.is_partial = True
 
@@ -318,13 +317,7 @@ class Publishing:
         if self.confirms is None:
             return
         for confirm in self.confirms.take():
-            if confirm.returned is not None:
-                self._connection.write_return(self._channel, confirm.returned)
-            if confirm.refused:
-                nack = spec.BasicNack(delivery_tag=confirm.tag, multiple=confirm.multiple)
-                self._connection.write(self._channel, nack)
-            else:
-                self._connection.write_ack(self._channel, confirm.tag, multiple=confirm.multiple)
+            self._connection.on_confirm(self._channel, confirm)
         if self.confirms.waiting and not self._is_timing:
             self._is_timing = True
             self._late = self.confirms.next

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.amqp.delivery import Record
-    from leveret.amqp.method import Method
+    from leveret.amqp.errors import AmqpError
     from leveret.broker.clients.exclusive_queues import ExclusiveQueues
     from leveret.broker.clients.flow import Flow
     from leveret.broker.clients.rights import Rights
@@ -17,9 +17,11 @@ if TYPE_CHECKING:
     from leveret.broker.clients.session import Session
     from leveret.broker.queues.messages import Deliver
 
+    from .confirms import Confirm
+
 
 class Encoder(Protocol):
-    """What writes the deliveries of one consumer; `amqp.delivery.DeliverEncoder` is one."""
+    """What writes the deliveries of one consumer, in the client's protocol."""
 
     def append(
         self,
@@ -56,17 +58,17 @@ class Connection(Protocol):
     frame_max: int
     """The negotiated largest frame, in bytes."""
 
-    def write(self, channel: int, method: Method) -> None:
-        """Queue a method for the client."""
+    def on_confirm(self, channel: int, confirm: Confirm) -> None:
+        """Tell a publisher the outcome of one or more messages."""
 
-    def write_return(self, channel: int, record: bytes) -> None:
-        """Queue a mandatory message that no queue took; its confirm comes next, if it has one."""
+    def on_return(self, channel: int, record: bytes) -> None:
+        """Return an unroutable mandatory message to a publisher that doesn't use confirms."""
 
-    def write_ack(self, channel: int, tag: int, *, multiple: bool) -> None:
-        """Queue a confirm."""
+    def on_cancel(self, channel: int, tag: str) -> None:
+        """Tell the client that the broker has cancelled one of its consumers."""
 
-    def write_cancel(self, channel: int, tag: str) -> None:
-        """Tell a client that wants to know that its consumer is no more."""
+    def on_channel_error(self, channel: int, error: AmqpError) -> None:
+        """Close a channel, or the whole connection, because of `error`."""
 
     def encoder_of(self, channel: int, tag: str) -> Encoder:
         """Return what writes the deliveries of a new consumer."""

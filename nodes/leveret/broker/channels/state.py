@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from leveret.amqp.method import Method
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.numbering import Numbering
 
@@ -55,7 +54,3 @@ class ChannelState:
             transaction=self.transaction,
             counts=self.counts,
         )
-
-    def write(self, method: Method) -> None:
-        """Send a method on this channel."""
-        self.connection.write(self.number, method)

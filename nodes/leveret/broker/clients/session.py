@@ -24,7 +24,7 @@ class Session:
         mechanism: str = "",
         channel_max: int = 0,
         frame_max: int = 0,
-        protocol: str = "AMQP 0-9-1",
+        protocol: str,
     ) -> None:
         self.number = number
         """Unique on this node until it restarts."""

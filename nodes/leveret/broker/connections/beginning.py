@@ -6,19 +6,21 @@ A log-in is a conversation in fixed order, so a coroutine under one deadline rat
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import trio
 
 from leveret.actors import Pacer
+from leveret.amqp import errors
+from leveret.amqp.fields import decode_table
 from leveret.broker.access import LoginRefused
 
 from .codec import Codec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Mapping
 
-    from leveret.amqp.events import Event
+    from leveret.amqp.fields import Value
     from leveret.broker.access import Access
     from leveret.broker.clients.session import Session
     from leveret.broker.tallies import Tallies
@@ -87,7 +89,7 @@ class Beginning(Generic[C]):
         """How the client logged in."""
         self.allowed_mechanisms = greeting.mechanisms
 
-    async def run(self, number: int) -> tuple[Session, list[Event]]:
+    async def run(self, number: int) -> tuple[Session, list[Any]]:
         """Let the client in; return who it is, and what it sent ahead.
 
         number: the connection's; it is counted from now on, until its `Tallies.leave`.
@@ -97,7 +99,7 @@ class Beginning(Generic[C]):
         """
         raise NotImplementedError
 
-    async def _read(self) -> list[Event]:
+    async def _read(self) -> list[Any]:
         """Return what comes next, which may be nothing whole yet."""
         data, self.begun = self.begun or await self._stream.receive(CHUNK_BYTES), b""
         if not data:
@@ -111,7 +113,7 @@ class Beginning(Generic[C]):
         self.has_heard = True
         return await self._decode(data)
 
-    async def _decode(self, data: bytes) -> list[Event]:
+    async def _decode(self, data: bytes) -> list[Any]:
         """Return the events that `data` completes.
 
         Raises:
@@ -207,3 +209,33 @@ class Beginning(Generic[C]):
     def _tell(self, user: str, mechanism: str, error: str | None) -> None:
         if self._told is not None:
             self._told(user, mechanism, error)
+
+
+def credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:
+    """Return the user name and the password in a SASL response.
+
+    Raises:
+        LoginRefused: the mechanism is not offered, or the response is malformed.
+    """
+    if mechanism == "PLAIN":
+        parts = response.split(b"\0")
+        if len(parts) == 3 and not parts[0]:
+            return parts[1].decode("utf-8", "surrogateescape"), parts[2]
+    elif mechanism == "AMQPLAIN":
+        try:
+            table: Mapping[str, Value] = decode_table(
+                len(response).to_bytes(4, "big") + response, 0
+            )[0]
+        except errors.AmqpError:
+            table = {}
+        match table:
+            case {"LOGIN": str(name), "PASSWORD": str(password)}:
+                return name, password.encode("utf-8", "surrogateescape")
+    else:
+        message = (
+            f"the client asked for the login mechanism {mechanism!r}, which this node does not "
+            "offer"
+        )
+        raise LoginRefused(message)
+    message = f"the client sent malformed login data for the mechanism {mechanism}"
+    raise LoginRefused(message)

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from leveret.amqp.errors import AmqpError
-    from leveret.amqp.events import Event
-    from leveret.amqp.method import Method
-    from leveret.amqp.states import ConnectionState
 
 
 class Codec(Protocol):
-    """What turns a client's octets into events, and back; `amqp.ServerConnection` is one."""
-
-    @property
-    def state(self) -> ConnectionState:
-        """Where the conversation stands."""
+    """Parses a client's bytes into events. Only the protocol's own actor looks at the events."""
 
     @property
     def frame_max(self) -> int:
@@ -26,11 +19,8 @@ class Codec(Protocol):
     def unfinished_bytes(self) -> int:
         """What is here of messages that are not whole yet."""
 
-    def receive_data(self, data: bytes) -> list[Event]:
+    def receive_data(self, data: bytes) -> list[Any]:
         """Return what `data` ends."""
 
-    def send_method(self, channel: int, method: Method) -> bytes:
-        """Return the octets that say `method`."""
-
     def fail(self, error: AmqpError) -> bytes:
-        """Return the octets that end the conversation for `error`, and take that as said."""
+        """Return the bytes that close the connection with `error`, after its actor has crashed."""

@@ -1,38 +1,33 @@
-"""The actor of one client connection, from connection.open on.
+"""The actor of one client connection, after the login. It knows no protocol.
 
-It owns the protocol's state and the channels.  Everything that is written while a batch is
-handled leaves with one `send`: replies, collapsed confirms, deliveries.  If the client does not
-read, that send waits, and with it this actor alone: what others may push to it meanwhile is
-bounded by consumer windows and by the publisher's own flow.
+Each protocol has a subclass, which turns the client's events into calls on the channels, and
+implements the `on_…` hooks to encode what the broker reports.
+
+The replies, confirms and deliveries of a batch leave in one `send`. If the client doesn't read,
+only this actor waits. Consumer windows and the publisher's flow control limit what other actors
+can send to it meanwhile.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Coroutine, Iterable
+from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
 from functools import partial
-from itertools import groupby
-from operator import attrgetter
-from typing import Any, Final, cast
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import trio
 
 from leveret.actors import Actor, EndBatch, EndSlice, Pacer, is_slice_over, tell
-from leveret.amqp import errors, spec
-from leveret.amqp.delivery import DeliverEncoder, encode_ack, encode_return
-from leveret.amqp.events import Ack, ChannelFailed, ConnectionFailed, Event, MethodReceived, Publish
-from leveret.amqp.frames import HEARTBEAT
-from leveret.amqp.method import Method
-from leveret.amqp.states import ConnectionState
-from leveret.broker.channels.causes import caused
+from leveret.amqp import errors
 from leveret.broker.channels.channel import Channel, OperationDone
+from leveret.broker.channels.confirms import Confirm
 from leveret.broker.channels.seams import Encoder
 from leveret.broker.channels.sharing import PassOn
 from leveret.broker.clients.exclusive_queues import ExclusiveQueues
 from leveret.broker.clients.flow import LOOK_EVERY_S
 from leveret.broker.clients.rights import Rights
-from leveret.broker.publishing.numbering import parse_numbering
+from leveret.broker.publishing.numbering import Numbering
 from leveret.broker.publishing.run import MESSAGE_BYTES, PublishRun, Returned
 from leveret.broker.queues.leader.consumer import WINDOW, WINDOW_BYTES
 from leveret.broker.queues.messages import (
@@ -53,11 +48,11 @@ from .messages import (
     Beat,
     Blocked,
     Broken,
+    Call,
     CloseNow,
     HungUp,
     LookAtMessage,
     Opened,
-    Quiet,
     Received,
     Shutdown,
 )
@@ -68,19 +63,15 @@ from .unsent import UnsentWatch
 log = logging.getLogger(__name__)
 
 CLOSE_WITHIN_S: Final = 3.0
-"""How long a client that was sent connection.close may take to answer before the socket goes."""
+"""How long closing may take: for pending requests to finish, or for the client to answer."""
 
 REPORT: Final = WINDOW // 8
 REPORT_BYTES: Final = WINDOW_BYTES // 8
 """Messages written to a consumer's socket, or their bytes, of which its queue is told. A report is
 a message to another node, and less than this leaves the window open far enough."""
 
-
-RUNNING: Final = ConnectionState.RUNNING
-
 ALIKE_MIN: Final = 4
 """With fewer events, it isn't worth looking for publishes that can be taken together."""
-_destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
 
 EVENT_BYTES: Final = 64
 """The cost of one event for a `Pacer`."""
@@ -90,10 +81,13 @@ MANY: Final = 256
 BATCH_BYTES_MAX: Final = 4 << 20
 """Likewise, in bytes: a batch is copied once more when it is sent."""
 
+C = TypeVar("C", bound=Channel)
 
-class ConnectionActor(Actor[object]):
-    """See the module."""
 
+class ConnectionActor(Actor[object], Generic[C]):
+    """Owns a client's channels, which are of type `C`, and the output to the client."""
+
+    heartbeat_frame: ClassVar[bytes] = b""
     events_at_once = 512
     """After so many events, the actor checks whether other clients should have a turn."""
 
@@ -114,7 +108,7 @@ class ConnectionActor(Actor[object]):
         self._stream = conversation.stream
         self._operations = conversation.operations
         self._hang_up = conversation.hang_up
-        self._channels: dict[int, Channel] = {}
+        self._channels: dict[int, C] = {}
         self._epoch = 0
         self._written: list[tuple[Deliver, int, int]] = []
         self._written_bytes = 0
@@ -132,15 +126,59 @@ class ConnectionActor(Actor[object]):
         self._offered: dict[int, Channel] = {}
         self._blocked_reason: str | None = None
         self._told_blocked = False
+        self._is_closing = False
+        """The client has been told that the connection ends."""
+        self._hangs_up_after_send = False
         self._is_over = False
         self._has_crashed = False
         flow.begins_to_publish = self._tell_blocked
         flow.begins_message = self._look_later
 
+    # What each protocol implements
+
+    def on_event(self, event: Any) -> None:  # noqa: ANN401 - each codec has its own types
+        """Handle one event from the protocol's codec."""
+        raise NotImplementedError
+
+    def on_events(self, events: list[Any]) -> None:
+        """Handle many events. A protocol may override this to handle similar events together."""
+        for event in events:
+            self.on_event(event)
+
+    def encoder_of(self, channel: int, tag: str) -> Encoder:
+        """Return what writes the deliveries of a new consumer."""
+        raise NotImplementedError
+
+    def on_confirm(self, channel: int, confirm: Confirm) -> None:
+        """Tell a publisher the outcome of one or more messages."""
+        raise NotImplementedError
+
+    def on_return(self, channel: int, record: bytes) -> None:
+        """Return an unroutable mandatory message to a publisher that doesn't use confirms."""
+        raise NotImplementedError
+
+    def on_cancel(self, channel: int, tag: str) -> None:
+        """Tell the client that the broker has cancelled one of its consumers."""
+        raise NotImplementedError
+
+    def on_blocked(self, reason: str | None) -> None:
+        """Tell a client that supports it why it can't publish, or (None) that it can again."""
+        raise NotImplementedError
+
+    def on_channel_error(self, channel: int, error: errors.AmqpError) -> None:
+        """Handle an error on a channel. By default, it closes the whole connection."""
+        self._fail(error)
+
+    def on_connection_error(self, error: errors.AmqpError) -> None:
+        """Tell the client about `error`, and call `_close_after_send` or `_close_after_reply`."""
+        raise NotImplementedError
+
+    # The actor
+
     async def start(self) -> None:
-        """Begin to beat."""
+        """Start sending and expecting heartbeats, if the client wants them."""
         if self.session.heartbeat_s:
-            self.beside(self._watch_heartbeats())
+            self.beside(self._watch_silence(self.session.heartbeat_s / 2, sends_heartbeats=True))
 
     def receive(self, message: object) -> None:
         """Handle one message; what it makes us write leaves with `flush`."""
@@ -150,7 +188,7 @@ class ConnectionActor(Actor[object]):
             case Received():
                 if len(message.events) < ALIKE_MIN and not message.queued_bytes:
                     for event in message.events:
-                        self._event(event)
+                        self.on_event(event)
                 else:
                     self._events_in_slices(message)
                 message.is_taken = True
@@ -171,7 +209,10 @@ class ConnectionActor(Actor[object]):
                     raise EndBatch
             case OperationDone():
                 self._rests_on_disk = True
-                self._operated(message)
+                number = message.channel.number
+                if self._channels.get(number) is message.channel and not self._is_over:
+                    self._touched[number] = message.channel
+                    message.channel.operated(message.outcome)
             case Replies():
                 self._heard_by.add(message.consumer.channel)
                 message.consumer.waiting_bytes -= message.size_bytes
@@ -197,7 +238,7 @@ class ConnectionActor(Actor[object]):
             case ConsumerFailed():
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None and channel.consuming.has(message.uid, message.consumer):
-                    self._channel_error(channel, errors.not_found(str(message.failure)))
+                    self.on_channel_error(channel.number, errors.not_found(str(message.failure)))
             case PassOn():
                 message.part.pass_on()
                 channel = self._channels.get(message.channel)
@@ -206,7 +247,7 @@ class ConnectionActor(Actor[object]):
             case LookAtMessage():
                 self._look_at_message()
             case Beat():
-                self.out.append(HEARTBEAT)
+                self.out.append(self.heartbeat_frame)
             case Blocked():
                 self._blocked_reason = message.reason
                 self._tell_blocked()
@@ -214,13 +255,11 @@ class ConnectionActor(Actor[object]):
                 self._fail(errors.connection_forced(message.reason))
             case Describe():
                 message.answer_for(
-                    self._channels.values(),
-                    is_open=self._protocol.state is ConnectionState.RUNNING,
-                    is_held=self._is_held(),
+                    self._channels.values(), is_open=self._is_running, is_held=self._is_held()
                 )
-            case Quiet():
-                self._close_ok(message.channel)
-            case Broken() if self._protocol.state is ConnectionState.RUNNING:
+            case Call():
+                message.function()
+            case Broken() if self._is_running:
                 self._fail(errors.internal_error())
             case HungUp() | CloseNow() | Broken():
                 self._end()
@@ -255,7 +294,7 @@ class ConnectionActor(Actor[object]):
                 self._is_sending = True
                 self._watch_unsent()
                 return self._sent_after(rest)
-        if self._written or self._sending.is_broken or self._protocol.state is not RUNNING:
+        if self._written or self._sending.is_broken or self._hangs_up_after_send:
             self._sent()
         return None
 
@@ -271,7 +310,7 @@ class ConnectionActor(Actor[object]):
         if sent < len(octets):
             self._held.put_back(octets[sent:])
             tell(self.ref, Opened())
-        elif self._written or self._sending.is_broken or self._protocol.state is not RUNNING:
+        elif self._written or self._sending.is_broken or self._hangs_up_after_send:
             self._sent()
 
     async def _sent_after(self, rest: Awaitable[None]) -> None:
@@ -284,7 +323,7 @@ class ConnectionActor(Actor[object]):
         written, self._written, self._written_bytes = self._written, [], 0
         for message, count, size_bytes in written:
             self._report(message, count, size_bytes)
-        if self._sending.is_broken or self._protocol.state is ConnectionState.CLOSED:
+        if self._sending.is_broken or self._hangs_up_after_send:
             self._end()
 
     def _report(self, message: Deliver, count: int, size_bytes: int) -> None:
@@ -303,21 +342,6 @@ class ConnectionActor(Actor[object]):
 
     # For the channels
 
-    def write(self, channel: int, method: Method) -> None:
-        """Queue a method for the client."""
-        self._heard_by.add(channel)
-        self.out.append(self._protocol.send_method(channel, method))
-
-    def write_return(self, channel: int, record: bytes) -> None:
-        """Queue a mandatory message that no queue took."""
-        self._heard_by.add(channel)
-        self.out.append(encode_return(channel, 312, "NO_ROUTE", record, frame_max=self.frame_max))
-
-    def write_ack(self, channel: int, tag: int, *, multiple: bool) -> None:
-        """Queue a confirm."""
-        self._heard_by.add(channel)
-        self.out.append(encode_ack(channel, tag, multiple))
-
     def written(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Note deliveries that leave with this batch, to the client or back to the queue."""
         self._rests_on_disk |= message.durability.waits_for_sync
@@ -329,38 +353,9 @@ class ConnectionActor(Actor[object]):
         while self._offered:
             self._offered.popitem()[1].consuming.take_turns()
 
-    def write_cancel(self, channel: int, tag: str) -> None:
-        """Tell a client that wants to know that its consumer is no more."""
-        if self.session.can_cancel:
-            self.write(channel, spec.BasicCancel(consumer_tag=tag, nowait=True))
-
-    def encoder_of(self, channel: int, tag: str) -> Encoder:
-        """Return what writes the deliveries of a new consumer."""
-        return DeliverEncoder(channel, tag)
-
     # What the client says
 
-    def _event(self, event: Event) -> None:
-        match event:
-            case Publish() | Ack():
-                self._on_channel(event.channel, event)
-            case MethodReceived(channel=0):
-                self._connection_method(event.method)
-            case MethodReceived():
-                self._channel_method(event.channel, event.method)
-            case ChannelFailed():
-                self._log_failure(event.error, event.channel)
-                self._heard_by.add(event.channel)
-                self.out.append(event.reply)
-                self._drop_channel(event.channel)
-            case ConnectionFailed():
-                self._log_failure(event.error, 0)
-                self._heard_by.add(0)
-                self.out.append(event.reply)
-                self._release()
-                self._close_soon()
-
-    def weigh(self, events: list[Event], size_bytes: int) -> int:
+    def weigh(self, events: list[Any], size_bytes: int) -> int:
         """Return the memory that `events` take, which were decoded from so many bytes."""
         return size_bytes + MESSAGE_BYTES * len(events)
 
@@ -375,89 +370,23 @@ class ConnectionActor(Actor[object]):
                 self.ref.put_back(message)
                 raise EndSlice(partial(pacer.wait, size_bytes))
             with pacer.timing(size_bytes):
-                self._many_events(part)
+                self.on_events(part)
 
-    def _many_events(self, events: Iterable[Event]) -> None:
-        """Handle events, and take the publishes that follow one with the same route together."""
-        for kind, of_kind in groupby(events, type):
-            if kind is not Publish:
-                for event in of_kind:
-                    self._event(event)
-                continue
-            for _, alike in groupby(cast("Iterable[Publish]", of_kind), _destination_of):
-                first, *others = alike
-                self._event(first)
-                channel = self._channels.get(first.channel) if others else None
-                if channel is None or not channel.takes_alike(others):
-                    for event in others:
-                        self._event(event)
+    def _open_channel(self, kind: type[C], number: int, numbering: Numbering | None = None) -> C:
+        """Open a channel of the class `kind`.
 
-    def _connection_method(self, method: Method) -> None:
-        match method:
-            case spec.ConnectionClose():
-                for channel in self._channels.values():
-                    channel.publishing.send_run()
-                    channel.settling.settle_now()
-                self.beside(self._close_in_order())
-            case spec.ConnectionCloseOk():
-                self._end()
-            case spec.ConnectionUpdateSecret():
-                self.write(0, spec.ConnectionUpdateSecretOk())
-
-    def _channel_method(self, number: int, method: Method) -> None:
-        match method:
-            case spec.ChannelOpen():
-                self._open_channel(number, method)
-            case spec.ChannelClose():
-                channel = self._channels.get(number)
-                if channel is None:  # our own channel.close crossed it
-                    self.write(number, spec.ChannelCloseOk())
-                else:
-                    channel.publishing.send_run()
-                    channel.settling.settle_now()
-                    self.beside(self._close_channel_in_order(channel))
-            case spec.ChannelCloseOk():
-                pass
-            case _:
-                self._on_channel(number, method)
-
-    def _open_channel(self, number: int, method: spec.ChannelOpen) -> None:
+        Raises:
+            AmqpError: 530, the node or the user has too many channels.
+        """
         try:
-            numbering = parse_numbering(method.out_of_band)
             self.services.directory.tallies.open_channel(self.session.number)
-        except errors.AmqpError as error:
-            self._fail(caused(error, method))
-            return
         except TooManyChannels as error:
-            self._fail(errors.not_allowed(str(error), method.CLASS_ID, method.METHOD_ID))
-            return
+            raise errors.not_allowed(str(error)) from None
         self._epoch += 1
-        self._channels[number] = Channel(number, self._epoch, self, numbering=numbering)
+        channel = self._channels[number] = kind(number, self._epoch, self, numbering=numbering)
         self.services.counters.channels_opened += 1
         self.services.directory.news.tell("channel.created", self.session.facts_of(number))
-        self.write(number, spec.ChannelOpenOk())
-
-    def _on_channel(self, number: int, event: Publish | Ack | Method) -> None:
-        channel = self._channels.get(number)
-        if channel is None or self._is_over:
-            return
-        self._touched[number] = channel
-        try:
-            channel.receive(event)
-        except errors.AmqpError as error:
-            named = caused(error, event)
-            if not channel.fails_later(named):
-                self._channel_error(channel, named)
-
-    def _operated(self, message: OperationDone) -> None:
-        channel = message.channel
-        if self._channels.get(channel.number) is not channel or self._is_over:
-            return
-        self._touched[channel.number] = channel
-        try:
-            channel.operated(message.outcome)
-        except errors.AmqpError as error:
-            self._channel_error(channel, error)
+        return channel
 
     def beside(self, task: Awaitable[None]) -> None:
         """Run a task beside this actor; a bug in it ends this connection, not the node."""
@@ -477,39 +406,15 @@ class ConnectionActor(Actor[object]):
 
     # Errors and ends
 
-    def _channel_error(self, channel: Channel, error: errors.AmqpError) -> None:
-        if error.scope == "connection":
-            self._fail(error)
-            return
-        self._log_failure(error, channel.number)
-        channel.publishing.write_confirms()
-        self.write(
-            channel.number,
-            spec.ChannelClose(
-                reply_code=error.reply_code,
-                reply_text=error.reply_text,
-                class_id=error.class_id,
-                method_id=error.method_id,
-            ),
-        )
-        self._drop_channel(channel.number)
+    @property
+    def _is_running(self) -> bool:
+        """Whether neither side has started to close the connection."""
+        return not self._is_closing and not self._is_over
 
     def _fail(self, error: errors.AmqpError) -> None:
-        """Close the connection for `error`."""
-        if self._is_over or self._protocol.state is not ConnectionState.RUNNING:
-            return
-        self._log_failure(error, 0)
-        self.write(
-            0,
-            spec.ConnectionClose(
-                reply_code=error.reply_code,
-                reply_text=error.reply_text,
-                class_id=error.class_id,
-                method_id=error.method_id,
-            ),
-        )
-        self._release()
-        self._close_soon()
+        """Close the connection because of `error`, unless it is already closing."""
+        if self._is_running:
+            self.on_connection_error(error)
 
     def _log_failure(self, error: Exception, channel: int) -> None:
         is_answer = isinstance(error, errors.AmqpError) and error.is_answer
@@ -530,34 +435,27 @@ class ConnectionActor(Actor[object]):
     def _close_soon(self) -> None:
         self.services.timers.after(CLOSE_WITHIN_S, self.ref, CloseNow())
 
-    async def _close_channel_in_order(self, channel: Channel) -> None:
-        """Answer channel.close when all that was asked for before it is done."""
-        with trio.move_on_after(CLOSE_WITHIN_S):
-            await channel.idle()
-        tell(self.ref, Quiet(channel))
+    def _close_after_send(self) -> None:
+        """Release what the client holds, and hang up once the pending output has been sent."""
+        self._is_closing = self._hangs_up_after_send = True
+        self._release()
 
-    async def _close_in_order(self) -> None:
-        """Answer connection.close when nothing of it is under way any more.
+    def _close_after_reply(self) -> None:
+        """Release what the client holds, and give the client some time to answer the close."""
+        self._is_closing = True
+        self._release()
+        self._close_soon()
 
-        Whoever connects next finds what was published, and can declare the exclusive queues.
+    async def _finish_requests(self) -> None:
+        """Wait for the client's pending requests, and delete its exclusive queues.
+
+        Afterwards, the client's next connection finds what this one has published, and can declare
+        the same exclusive queues.
         """
         with trio.move_on_after(CLOSE_WITHIN_S):
             for channel in list(self._channels.values()):
                 await channel.idle()
             await self.exclusive_queues.delete()
-        tell(self.ref, Quiet(None))
-
-    def _close_ok(self, channel: Channel | None) -> None:
-        """Answer channel.close, or connection.close if `channel` is None."""
-        if channel is None:
-            for one in self._channels.values():
-                one.publishing.write_confirms()
-            self._release()
-            self.write(0, spec.ConnectionCloseOk())
-        elif self._channels.get(channel.number) is channel:
-            channel.publishing.write_confirms()
-            self._drop_channel(channel.number)
-            self.write(channel.number, spec.ChannelCloseOk())
 
     def _drop_channel(self, number: int) -> None:
         channel = self._channels.pop(number, None)
@@ -624,16 +522,21 @@ class ConnectionActor(Actor[object]):
 
     # Heartbeats and alarms
 
-    async def _watch_heartbeats(self) -> None:
-        """Beat, and give the client up when it does not.
-
-        A task of its own: a client that is gone may be what this actor's send waits for.
-        """
-        half_s = self.session.heartbeat_s / 2
-        await trio.sleep(half_s)
-        while not self.flow.is_silent():
+    async def _send_heartbeats(self, every_s: float) -> None:
+        while True:
+            await trio.sleep(every_s)
             tell(self.ref, Beat())
-            await trio.sleep(half_s)
+
+    async def _watch_silence(self, every_s: float, *, sends_heartbeats: bool = False) -> None:
+        """Disconnect the client if it is silent at six checks in a row (see `Flow.is_silent`).
+
+        This is a separate task, because the actor may be stuck sending to a client that is gone.
+        """
+        await trio.sleep(every_s)
+        while not self.flow.is_silent():
+            if sends_heartbeats:
+                tell(self.ref, Beat())
+            await trio.sleep(every_s)
         log.warning(
             "missed heartbeats from client: closing its connection",
             extra={"connection": self.session.name},
@@ -668,7 +571,4 @@ class ConnectionActor(Actor[object]):
         if blocks == self._told_blocked or not self.session.can_block:
             return
         self._told_blocked = blocks
-        if blocks:
-            self.write(0, spec.ConnectionBlocked(reason=self._blocked_reason or ""))
-        else:
-            self.write(0, spec.ConnectionUnblocked())
+        self.on_blocked(self._blocked_reason if blocks else None)

@@ -1,8 +1,6 @@
 """What clients of a listener speak.
 
-A protocol is a codec, a log-in and an actor.  The actor is always the connection's own: it has the
-channels, with their publishing, delivering and settling, the permissions and the limits.  Another
-protocol than AMQP derives from it what its clients say, and what is written to them.
+A protocol consists of a codec, a login, and a subclass of `ConnectionActor`.
 """
 
 from __future__ import annotations
@@ -10,13 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from leveret.amqp import ServerConnection
-
 from .beginning import CHUNK_BYTES, LOGIN_BYTES_MAX, Beginning
 from .codec import Codec
 from .connection import ConnectionActor
 from .conversation import Conversation
-from .handshake import Handshake
 from .sockets import ClientStream
 
 
@@ -28,8 +23,8 @@ class Dialect(NamedTuple):
     codec: Callable[[int], Codec]
     """Makes one that takes messages of so many bytes."""
     beginning: Callable[..., Beginning[Any]]
-    """Takes what `Handshake` takes."""
-    actor: Callable[[Conversation[Any]], ConnectionActor]
+    """Takes what `Beginning` takes."""
+    actor: Callable[[Conversation[Any]], ConnectionActor[Any]]
     others: Mapping[bytes, Dialect] = {}
     """What else clients of the same port may speak, by the octets with which they begin."""
     read_bytes_max: int = 0
@@ -49,11 +44,3 @@ class Dialect(NamedTuple):
                 if begun.startswith(start):
                     return other, begun
         return self, begun
-
-
-AMQP = Dialect(
-    "{0,9,1}",
-    lambda size_max: ServerConnection(message_size_max=size_max),
-    Handshake,
-    ConnectionActor,
-)

@@ -10,21 +10,6 @@ if TYPE_CHECKING:
 
     from leveret.amqp.fields import Value
 
-CAPABILITIES: Final[dict[str, Value]] = {
-    "publisher_confirms": True,
-    "exchange_exchange_bindings": True,
-    "basic.nack": True,
-    "consumer_cancel_notify": True,
-    "connection.blocked": True,
-    "consumer_priorities": True,
-    "authentication_failure_close": True,
-    "per_consumer_qos": True,
-    "direct_reply_to": True,
-    # Ours: see docs/reference/amqp.md.
-    "publisher_deduplication": True,
-    "confirmed_acks": True,
-}
-
 ADDRESSES_OCTETS_MAX: Final = 2_048
 """Of the cluster's addresses in connection.start, which must fit a frame of 4,096 octets.
 What is beyond is left out: a client needs one that answers."""
@@ -57,7 +42,6 @@ class Greeting:
         self._addresses = addresses
         self._cluster_name = cluster_name
         self._properties: dict[str, Value] = {
-            "capabilities": CAPABILITIES,
             "copyright": "Copyright (c) the authors of Leveret",
             "information": "Licensed under the Apache License 2.0",
             "platform": f"Python {platform.python_version()}",

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import trio
 
 from leveret.actors import Ref, tell
-from leveret.amqp.events import Event as ClientEvent
 from leveret.broker.clients.flow import Flow
 from leveret.broker.clients.services import Services
 from leveret.broker.clients.session import Session
@@ -27,7 +26,7 @@ from .accepting import accept_all
 from .beginning import Beginning, HandshakeFailed
 from .certificates import BY_DISTINGUISHED_NAME, LoginFrom, user_of
 from .codec import Codec
-from .dialect import AMQP, Dialect
+from .dialect import Dialect
 from .greeting import Greeting
 from .insecure import reason_of
 from .line import Line, tell_of_end
@@ -77,7 +76,7 @@ class Client(NamedTuple):
     flow: Flow
 
     def close(self, reason: str) -> None:
-        """End its connection, with `connection.close` 320."""
+        """Close its connection, and tell it the reason."""
         tell(self.ref, Shutdown(reason))
 
 
@@ -140,8 +139,8 @@ class Listener:
         self,
         listening: trio.socket.SocketType,
         *,
+        dialect: Dialect,
         tls: Callable[[], ssl.SSLContext] | None = None,
-        dialect: Dialect = AMQP,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Listen on a bound socket and serve clients, until it is closed and they are gone.
@@ -175,7 +174,7 @@ class Listener:
             await accept_all(listening, take)
 
     async def serve_inside(
-        self, stream: ClientStream, left: trio.Event, *, user: str, name: str
+        self, stream: ClientStream, left: trio.Event, *, dialect: Dialect, user: str, name: str
     ) -> None:
         """Serve a client in this process until it is done; it logs in by EXTERNAL.
 
@@ -183,9 +182,15 @@ class Listener:
             would not be seen. user: who it is: that has been proved elsewhere. name: what lists
             call it.
         """
-        protocol = AMQP.codec(self._config.message_size_max)
+        protocol = dialect.codec(self._config.message_size_max)
         handshake = self._handshake(
-            AMQP, stream, protocol, is_loopback=True, address="", name=name, certified=lambda: user
+            dialect,
+            stream,
+            protocol,
+            is_loopback=True,
+            address="",
+            name=name,
+            certified=lambda: user,
         )
         handshake.allowed_mechanisms = ("EXTERNAL",)  # the setting is about other processes
         with self._services.directory.tallies.exempting(self._number + 1):
@@ -198,7 +203,7 @@ class Listener:
             here = (name, 0)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._hang_up, session.number, left)
-                line = Line(AMQP, here, here, is_tls=False)
+                line = Line(dialect, here, here, is_tls=False)
                 await self._serve_session(line, session, ahead, protocol, stream)
                 nursery.cancel_scope.cancel()
 
@@ -227,7 +232,7 @@ class Listener:
             told=told,
         )
 
-    async def _log_in(self, handshake: Beginning[Any]) -> tuple[Session, list[ClientEvent]]:
+    async def _log_in(self, handshake: Beginning[Any]) -> tuple[Session, list[Any]]:
         """Return who the client is, and what it sent ahead."""
         self._number += 1
         with trio.fail_after(self._config.handshake_timeout_s):
@@ -414,7 +419,7 @@ class Listener:
         self,
         line: Line,
         session: Session,
-        ahead: list[ClientEvent],
+        ahead: list[Any],
         protocol: Codec,
         stream: ClientStream,
     ) -> None:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from leveret.amqp.events import Event
-    from leveret.broker.channels.channel import Channel
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 
 class Received:
@@ -17,7 +14,7 @@ class Received:
 
     __slots__ = ("events", "is_taken", "queued_bytes")
 
-    def __init__(self, events: list[Event]) -> None:
+    def __init__(self, events: list[Any]) -> None:
         self.events = events
         self.queued_bytes = 0
         self.is_taken = False
@@ -37,7 +34,7 @@ class Blocked:
 
 
 class Shutdown:
-    """From the node: end this connection, with `connection.close` 320."""
+    """From the node: close this connection, and tell the client the reason."""
 
     __slots__ = ("reason",)
 
@@ -62,16 +59,10 @@ class Broken:
 
 
 class CloseNow:
-    """From the timer: the client had its time to answer connection.close."""
+    """From the timer: the client had its time to answer the close."""
 
 
-class Quiet:
-    """From the actor's own tasks: nothing of a closing channel is under way any more.
+class Call(NamedTuple):
+    """Makes the actor call a function, on behalf of a task that runs outside the actor."""
 
-    None: nor of any other; it is the connection that closes.
-    """
-
-    __slots__ = ("channel",)
-
-    def __init__(self, channel: Channel | None) -> None:
-        self.channel = channel
+    function: Callable[[], None]

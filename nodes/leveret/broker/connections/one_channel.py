@@ -1,23 +1,20 @@
 """The actor of a connection whose protocol knows no channels: all that its client says is on one.
 
-What must wait (a queue that is declared, a consumer) runs as *work* beside the actor, like the
-operations of AMQP's channels, and what the client says behind it waits for it.
+What must wait (a queue that is declared, a consumer) runs as *work* beside the actor, like a
+channel's operations, and what the client says behind it waits for it.
 """
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-import trio
-
 from leveret.actors import EndBatch, EndSlice, Pacer, is_slice_over, tell
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.errors import ProtocolError
-from leveret.amqp.states import ConnectionState
+from leveret.broker.channels.channel import Channel
 from leveret.broker.channels.confirms import Confirms
 from leveret.broker.channels.operations.asking import error_of
 from leveret.broker.queues.messages import Deliver, QueueFailed
@@ -30,17 +27,14 @@ from .messages import HungUp
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from leveret.amqp.events import Event
-    from leveret.amqp.method import Method
-    from leveret.broker.channels.channel import Channel
+    from leveret.broker.channels.confirms import Confirm
+    from leveret.broker.channels.transaction import End
 
     from .codec import Codec
     from .conversation import Conversation
 
     Then = Callable[[], None]
     """What the actor does when work is done."""
-
-log = logging.getLogger(__name__)
 
 CHANNEL: Final = 1
 """The one channel of a connection."""
@@ -69,7 +63,6 @@ class OneChannelCodec(Generic[D]):
     frame_max = 0
 
     def __init__(self, decoder: D) -> None:
-        self.state = ConnectionState.NEW
         self.decoder = decoder
 
     @property
@@ -77,13 +70,9 @@ class OneChannelCodec(Generic[D]):
         """See `Codec`."""
         return self.decoder.unfinished_bytes
 
-    def receive_data(self, data: bytes) -> list[Event]:
+    def receive_data(self, data: bytes) -> list[Any]:
         """Return what `data` ends; the listener passes it on and looks at none."""
         return self.decoder.receive(data)
-
-    def send_method(self, channel: int, method: Method) -> bytes:
-        """Say nothing: what AMQP's methods mean is the actor's to write."""
-        return b""
 
     def fail(self, error: errors.AmqpError) -> bytes:
         """Return the octets that end the conversation after a crash."""
@@ -105,7 +94,7 @@ class Ended(Exception):
     """The connection has ended, and with it what its work is for."""
 
 
-class OneChannelConnection(ConnectionActor, Generic[T]):
+class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
     """See the module; T is what its client's publishes are answered with."""
 
     events_at_once = 16
@@ -122,7 +111,6 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
         self._answers: Answers[T] = Answers()
         self._issued = 0
         """The confirm number of the last message."""
-        self._is_returned = False
         self._offered_bytes = 0
         self._delivery_pacer = Pacer()
 
@@ -167,7 +155,7 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
             case _:
                 super().receive(message)
 
-    def weigh(self, events: list[Event], size_bytes: int) -> int:
+    def weigh(self, events: list[Any], size_bytes: int) -> int:
         """See `ConnectionActor`."""
         return sum(map(self._kept_bytes, events))
 
@@ -215,33 +203,35 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
 
     def _open(self) -> bool:
         """Open the channel, with confirms; say whether the client may have it."""
-        self._open_channel(CHANNEL, spec.ChannelOpen())
-        if self._is_open:
-            self.channel.publishing.confirms = Confirms()
+        try:
+            self._open_channel(Channel, CHANNEL).publishing.confirms = Confirms()
+        except errors.AmqpError as error:
+            self._fail(error)
         return self._is_open
 
-    def write(self, channel: int, method: Method) -> None:
-        """Say what a method means to the client: confirms alone mean something."""
-        if isinstance(method, spec.BasicAck | spec.BasicNack):
-            self._answers.confirmed(
-                method.delivery_tag,
-                multiple=method.multiple,
-                refused=isinstance(method, spec.BasicNack),
-                returned=self._is_returned,
-            )
-            self._is_returned = False
-            self._write_answers()
+    def _settle_delivery(self, tag: int, end: End = "ack") -> None:
+        """Acknowledge, reject or requeue a delivery. An error closes the connection."""
+        channel = self._channels.get(CHANNEL)
+        if channel is not None:
+            self._touched[CHANNEL] = channel
+            try:
+                channel.settle(tag, end)
+            except errors.AmqpError as error:
+                channel.fail(error)
 
-    def write_return(self, channel: int, record: bytes) -> None:
-        """Note that no queue took the message whose confirm comes next."""
-        self._is_returned = True
+    def on_confirm(self, channel: int, confirm: Confirm) -> None:
+        """Write the answers that have waited for this confirm."""
+        self._answers.confirmed(
+            confirm.tag,
+            multiple=confirm.multiple,
+            refused=confirm.refused,
+            returned=confirm.returned is not None,
+        )
+        self._write_answers()
 
-    def write_ack(self, channel: int, tag: int, *, multiple: bool) -> None:
-        """As `write` of a basic.ack."""
-        self.write(channel, spec.BasicAck(delivery_tag=tag, multiple=multiple))
-
-    def _event(self, event: object) -> None:
-        if self._protocol.state is not ConnectionState.RUNNING or self._is_over:
+    def on_event(self, event: object) -> None:
+        """Handle an event, or keep it until the running work has finished."""
+        if self._is_closing or self._is_over:
             return
         if self._is_working and self._must_wait(event):
             self._wait(event)
@@ -306,24 +296,10 @@ class OneChannelConnection(ConnectionActor, Generic[T]):
                 if not entry.is_ready:
                     channel.consuming.ready(tag, via_mailbox=True)
 
-    def _channel_error(self, channel: Channel, error: errors.AmqpError) -> None:
-        self._fail(error)
-
     def _release(self) -> None:
         self.flow.dequeue(sum(map(self._kept_bytes, self._waiting)))
         self._waiting.clear()
         super()._release()
-
-    async def _watch_silence(self, look_every_s: float) -> None:
-        """Give the client up when it is silent for six looks in a row (see `Flow.is_silent`)."""
-        await trio.sleep(look_every_s)
-        while not self.flow.is_silent():  # noqa: ASYNC110 - time is what it waits for
-            await trio.sleep(look_every_s)
-        log.warning(
-            "missed heartbeats from client: closing its connection",
-            extra={"connection": self.session.name},
-        )
-        self._give_up_client()
 
 
 def _split(message: Deliver) -> tuple[Deliver, Deliver | None, int]:

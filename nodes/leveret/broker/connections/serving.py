@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -17,7 +17,6 @@ from .sockets import GONE, ClientStream
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from leveret.amqp.events import Event
     from leveret.broker.clients.flow import Flow
     from leveret.broker.clients.services import Services
     from leveret.broker.clients.session import Session
@@ -51,7 +50,7 @@ come together, because it is the queues that would crash at it."""
 async def serve(
     dialect: Dialect,
     session: Session,
-    ahead: list[Event],
+    ahead: list[Any],
     protocol: Codec,
     stream: ClientStream,
     flow: Flow,
@@ -107,7 +106,7 @@ async def read(
     protocol: Codec,
     ref: Ref[object],
     flow: Flow,
-    weigh: Callable[[list[Event], int], int],
+    weigh: Callable[[list[Any], int], int],
     bytes_max: int = 0,
 ) -> None:
     """Pass on what comes, as fast as the broker takes it, until the end.

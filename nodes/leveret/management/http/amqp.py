@@ -26,6 +26,7 @@ from leveret.client import (
 )
 from leveret.client.address import Address
 from leveret.management.http.request import Call, CallError, bad_request, not_found
+from leveret.protocols.amqp091.connection import AMQP
 
 NAME: Final = "HTTP API"
 WITHIN_S: Final = 10.0
@@ -100,6 +101,7 @@ async def channel(
         call.parts.listener.serve_inside,
         _BrokersPipe(broker_sends, broker_receives),
         left,
+        dialect=AMQP,
         user=call.asker.user,
         name=name,
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp import spec
 from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations import asking, bindings, consumers, naming, queues
 from leveret.broker.channels.operations.exchanges import find_exchange
@@ -120,14 +119,11 @@ async def attach_outgoing(channel: ChannelState, link: Outgoing, attach: Attach)
         if selector is not None:
             link.wants, selector = compile_selector(selector, now_ms), None
     source.filter = taken or None
-    method = spec.BasicConsume(
-        queue=link.queue,
-        consumer_tag=link.tag,
-        no_ack=link.is_settled and not link.acks_itself,
-        arguments=arguments,
-    )
+    no_ack = link.is_settled and not link.acks_itself
     channel.prefetch = STREAM_WINDOW if link.is_stream else 0
-    await consumers.consume(channel, method, selector=selector)
+    await consumers.consume(
+        channel, link.queue, link.tag, no_ack=no_ack, arguments=arguments, selector=selector
+    )
     link.uid = queue.uid
 
 
@@ -153,7 +149,7 @@ async def _make_node(channel: ChannelState, link: Outgoing, source: Source) -> N
 
 async def _make_temporary(channel: ChannelState) -> str:
     """Declare a queue for one link, and return its name."""
-    await queues.declare_queue(channel, spec.QueueDeclare(exclusive=True, nowait=True))
+    await queues.declare_queue(channel, exclusive=True)
     return channel.last_queue
 
 
@@ -168,7 +164,7 @@ def _name_node(end: Source | Target, name: str) -> None:
 async def delete_temporary(channel: ChannelState, name: str) -> None:
     """Delete the queue that was made for a link. If this fails, it ends with the connection."""
     with suppress(AmqpError, ChangeRefused, QueueFailed):
-        await queues.delete_queue_named(channel, spec.QueueDelete(queue=name))
+        await queues.delete_queue_named(channel, name)
 
 
 async def _queue_of(channel: ChannelState, link: Outgoing, source: Source, address: str) -> str:
@@ -180,8 +176,7 @@ async def _queue_of(channel: ChannelState, link: Outgoing, source: Source, addre
     if exchange:
         await find_exchange(channel, exchange)
         link.temporary = await _make_temporary(channel)
-        bind = spec.QueueBind(queue=link.temporary, exchange=exchange, routing_key=key)
-        await bindings.bind_queue(channel, bind)
+        await bindings.bind_queue(channel, link.temporary, exchange, key)
         return link.temporary
     if not old.has_key:
         raise Failure(INVALID_FIELD, "the source of a link must have the address of a queue")
@@ -193,5 +188,4 @@ async def _queue_of(channel: ChannelState, link: Outgoing, source: Source, addre
 async def _make_missing(channel: ChannelState, name: str, end: Source | Target) -> None:
     await asking.catch_up(channel)
     if naming.queue_named(channel, name) is None:
-        method = spec.QueueDeclare(queue=name, durable=bool(end.durable), nowait=True)
-        await queues.declare_queue(channel, method)
+        await queues.declare_queue(channel, name, durable=bool(end.durable))

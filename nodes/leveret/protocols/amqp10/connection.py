@@ -10,15 +10,11 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import trio
-
 from leveret.actors import tell
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.errors import ProtocolError
-from leveret.amqp.states import ConnectionState
-from leveret.broker.connections.connection import CLOSE_WITHIN_S
 from leveret.broker.connections.descriptions import Describe
-from leveret.broker.connections.messages import Beat, HungUp
+from leveret.broker.connections.messages import HungUp
 from leveret.broker.connections.one_channel import CHANNEL, CONVERTED_BYTES, OneChannelConnection
 from leveret.broker.publishing.run import MESSAGE_BYTES
 from leveret.broker.queues.messages import ConsumerFailed, ConsumerTimedOut
@@ -75,7 +71,7 @@ from .values import Array, Symbol
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from leveret.amqp.method import Method
+    from leveret.broker.channels.confirms import Confirm
     from leveret.broker.channels.seams import Encoder
     from leveret.broker.connections.conversation import Conversation
     from leveret.broker.connections.one_channel import Then
@@ -122,6 +118,7 @@ class Amqp10Connection(OneChannelConnection[None]):
     """See the module."""
 
     finishes_work = True
+    heartbeat_frame = EMPTY_FRAME
 
     def __init__(
         self, conversation: Conversation[Codec], *, respond: Respond, senders: Senders
@@ -147,8 +144,6 @@ class Amqp10Connection(OneChannelConnection[None]):
     def receive(self, message: object) -> None:
         """Handle one message."""
         match message:
-            case Beat():
-                self.out.append(EMPTY_FRAME)
             case _Ready():
                 if self._is_open and self._links.get(message.link.tag) is message.link:
                     self._touched[CHANNEL] = self.channel
@@ -203,15 +198,16 @@ class Amqp10Connection(OneChannelConnection[None]):
 
     # What the client says
 
-    def _event(self, event: object) -> None:
-        if (
-            self._codec.state is ConnectionState.SERVER_CLOSING
+    def on_event(self, event: object) -> None:
+        """Handle an event. Once the broker has sent `close`, only the client's `close` counts."""
+        if not self._is_closing:
+            super().on_event(event)
+        elif (
+            not self._hangs_up_after_send
             and isinstance(event, Said)
             and isinstance(event.what, Close)
         ):
             self._end()
-        else:
-            super()._event(event)
 
     def _must_wait(self, event: object) -> bool:
         return True
@@ -244,8 +240,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             case Said(_, Open() as opening):
                 self._begin_connection(opening)
             case Said(_, Close()):
-                self.channel.publishing.send_run()
-                self.channel.settling.settle_now()
+                self.channel.flush()
                 self.do(self._finish(), self._close)
             case Said(channel, Begin() as begin):
                 self._begin(channel, begin)
@@ -258,14 +253,9 @@ class Amqp10Connection(OneChannelConnection[None]):
         channel = self.channel
         channel.settling.sharing = CreditSharing(self, CHANNEL, channel.consumers, self._links)
         if opening.idle_time_out:
-            self.beside(self._beat(opening.idle_time_out / 2000))
+            self.beside(self._send_heartbeats(opening.idle_time_out / 2000))
         if self.session.heartbeat_s:
             self.beside(self._watch_silence(self.session.heartbeat_s / SILENT_LOOKS))
-
-    async def _beat(self, every_s: float) -> None:
-        while True:
-            await trio.sleep(every_s)
-            tell(self.ref, Beat())
 
     def _begin(self, channel: int, begin: Begin) -> None:
         if channel > self.session.channel_max:
@@ -521,7 +511,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             self.say(session, End(error_said(failure)))
             session.is_ended = True
 
-    def write_cancel(self, channel: int, tag: str) -> None:
+    def on_cancel(self, channel: int, tag: str) -> None:
         """Tell the client that a link has ended with its queue."""
         link = self._links.get(tag)
         if link is not None:
@@ -541,50 +531,42 @@ class Amqp10Connection(OneChannelConnection[None]):
         """Return what writes the messages of a link."""
         return TransferEncoder(self._links[tag])
 
-    def write(self, channel: int, method: Method) -> None:
-        """Say what a method means to the client."""
-        match method:
-            case spec.BasicNack():
-                self._publishing.confirmed(
-                    method.delivery_tag, Rejected(), multiple=method.multiple
-                )
-            case spec.ConnectionBlocked() | spec.ConnectionUnblocked():
-                blocked = isinstance(method, spec.ConnectionBlocked)
-                for session in self._sessions.values():
-                    self.out.append(session.block(blocked=blocked))
+    def on_confirm(self, channel: int, confirm: Confirm) -> None:
+        """Tell the client that messages were stored, refused, or not routed to any queue."""
+        outcome: Composite
+        if confirm.refused:
+            outcome = Rejected()
+        else:
+            outcome = Accepted() if confirm.returned is None else Released()
+        self._publishing.confirmed(confirm.tag, outcome, multiple=confirm.multiple)
 
-    def write_ack(self, channel: int, tag: int, *, multiple: bool) -> None:
-        """Tell the client that messages are stored, or that no queue was there for one."""
-        outcome = Released() if self._is_returned else Accepted()
-        self._publishing.confirmed(tag, outcome, multiple=multiple)
-        self._is_returned = False
+    def on_blocked(self, reason: str | None) -> None:
+        """Close or reopen the incoming window of each session."""
+        for session in self._sessions.values():
+            self.out.append(session.block(blocked=reason is not None))
 
     # Ends
 
     async def _finish(self) -> Then:
         """Wait until all that the client asked for is done."""
-        with trio.move_on_after(CLOSE_WITHIN_S):
-            await self.channel.idle()
-            await self.exclusive_queues.delete()
+        await self._finish_requests()
         return self._leave
 
     def _leave(self) -> None:
         """End the connection behind all that the client said."""
         self.channel.publishing.write_confirms()
         self.out.append(frame_of(0, Close()))
-        self._codec.state = ConnectionState.CLOSED
-        self._release()
+        self._close_after_send()
 
     def _close(self, failure: Failure) -> None:
         """End the connection for an error; its client answers."""
-        if self._codec.state is ConnectionState.RUNNING and not self._is_over:
+        if self._is_running:
             self._log(failure)
             self.out.append(frame_of(0, Close(error_said(failure))))
-            self._codec.state = ConnectionState.SERVER_CLOSING
-            self._release()
-            self._close_soon()
+            self._close_after_reply()
 
-    def _fail(self, error: errors.AmqpError) -> None:
+    def on_connection_error(self, error: errors.AmqpError) -> None:
+        """Send `close` with the matching error condition."""
         self._close(failure_of(error))
 
     def _release(self) -> None:

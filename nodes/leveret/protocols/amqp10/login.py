@@ -8,15 +8,13 @@ from __future__ import annotations
 import logging
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning, HandshakeFailed
-from leveret.broker.connections.handshake import credentials
+from leveret.broker.connections.beginning import Beginning, HandshakeFailed, credentials
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from .codec import FRAME_MAX, FRAME_MIN, Decoder, Event, Failed, Said, frame_of
@@ -28,7 +26,6 @@ from .values import Array, Symbol
 
 if TYPE_CHECKING:
     from leveret.amqp.errors import AmqpError
-    from leveret.amqp.events import Event as ClientEvent
     from leveret.catalog.model import User
 
 log = logging.getLogger(__name__)
@@ -51,7 +48,6 @@ class Codec(OneChannelCodec[Decoder]):
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the octets that end the conversation after a crash."""
-        self.state = ConnectionState.CLOSED
         return frame_of(0, Close(error_said(failure_of(error))))
 
 
@@ -60,7 +56,7 @@ class Login(Beginning[Codec]):
 
     _events: deque[Event]
 
-    async def run(self, number: int) -> tuple[Session, list[ClientEvent]]:
+    async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is `open`, which is answered."""
         self._events = deque()
         await self._expect(Heading.SASL, answers=True)
@@ -77,8 +73,7 @@ class Login(Beginning[Codec]):
         if not isinstance(opening.what, Open):
             raise HandshakeFailed
         session = await self._enter(number, user, opening.what)
-        self._protocol.state = ConnectionState.RUNNING
-        return session, [opening, *self._events]  # type: ignore[list-item]
+        return session, [opening, *self._events]
 
     async def _user(self, init: SaslInit) -> str:
         """Return who the client is."""
@@ -181,7 +176,7 @@ class Login(Beginning[Codec]):
 
     async def _next(self) -> Event:
         while not self._events:
-            self._events.extend(await self._read())  # type: ignore[arg-type]
+            self._events.extend(await self._read())
         event = self._events.popleft()
         if isinstance(event, Failed):
             log.warning(

@@ -6,13 +6,11 @@ from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from leveret.amqp import events
 from leveret.amqp.delivery import encode_route
 from leveret.amqp.errors import ProtocolError
 from leveret.amqp.fields import cut_shortstr
 from leveret.broker.channels.operations.exchanges import find_exchange
 from leveret.broker.channels.publishing import no_exchange
-from leveret.broker.connections.one_channel import CHANNEL
 
 from .addresses import Route, parse_target
 from .errors import (
@@ -86,9 +84,7 @@ class Publishing:
         elif not link.has_key:
             route = Route(route.exchange, cut_shortstr(found.subject or ""))
         publishing, octets = self._host.channel.publishing, encode_route(*route)
-        if not publishing.publish(
-            events.Publish(CHANNEL, octets, True, False, found.header, found.body)
-        ):
+        if not publishing.publish(octets, found.header, found.body, mandatory=True):
             missing = failure_of(no_exchange(self._host.vhost, route.exchange))
             if link.route is not None:
                 if not first.settled:

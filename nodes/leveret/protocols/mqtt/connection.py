@@ -14,9 +14,8 @@ import msgspec
 import trio
 
 from leveret.actors import tell
-from leveret.amqp import errors, events
+from leveret.amqp import errors
 from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.amqp.states import ConnectionState
 from leveret.broker.channels.operations import naming
 from leveret.broker.connections.messages import HungUp, Shutdown
 from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
@@ -102,6 +101,11 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         self._is_begun = False
         """CONNACK is said."""
 
+    async def start(self) -> None:
+        """Disconnect the client when it is silent for one and a half keep-alive intervals."""
+        if self.session.heartbeat_s:
+            self.beside(self._watch_silence(self.session.heartbeat_s / SILENT_LOOKS))
+
     def receive(self, message: object) -> None:
         """Handle one message."""
         try:
@@ -113,7 +117,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._broke_a_rule(error)
 
     def flush(self) -> Coroutine[object, object, None] | None:
-        """As AMQP's; what needs no acknowledgement is settled once it is written."""
+        """Settle the written messages that need no acknowledgement, and send the output."""
         try:
             self._take_offered()
         except MqttError as error:
@@ -121,7 +125,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if self._is_open and self._client.deliveries.done:
             done, self._client.deliveries.done = self._client.deliveries.done, []
             for tag in done:
-                self._on_channel(CHANNEL, events.Ack(CHANNEL, tag, multiple=False))
+                self._settle_delivery(tag)
         return super().flush()
 
     @property
@@ -267,8 +271,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 self._client.forget()
         if packet.reason != Reason.DISCONNECT_WITH_WILL:
             self._wills.forget(self._key)
-        self._codec.state = ConnectionState.CLOSED
-        self._release()
+        self._close_after_send()
 
     # Publishing
 
@@ -334,7 +337,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         )
         # Who hears that nobody subscribed to a topic has it from the message that comes back.
         is_mandatory = qos > 0 and self._encoder.is_v5
-        channel.receive(events.Publish(CHANNEL, _route(key), is_mandatory, False, header, payload))
+        channel.publish(_route(key), header, payload, mandatory=is_mandatory)
         self._issued += 1
         tags = [self._issued]
         if retain and payload:
@@ -414,7 +417,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """Return what writes the messages of a consumer."""
         return self._client.encoder_of(tag)
 
-    def write_cancel(self, channel: int, tag: str) -> None:
+    def on_cancel(self, channel: int, tag: str) -> None:
         """End the connection: the client's session was deleted, and it would wait for ever."""
         self._leave(Reason.ADMINISTRATIVE_ACTION)
 
@@ -422,28 +425,27 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         sent = self._client.deliveries.sent.get(packet_id)
         if sent is not None and sent.qos == qos:
             del self._client.deliveries.sent[packet_id]
-            self._on_channel(CHANNEL, events.Ack(CHANNEL, sent.tag, multiple=False))
+            self._settle_delivery(sent.tag)
 
     # Ends
 
     def _leave(self, reason: Reason) -> None:
         """Tell the client why, if its version can, and end the connection."""
-        if self._codec.state is ConnectionState.RUNNING and not self._is_over:
+        if self._is_running:
             if self._is_begun:
                 self.out.append(self._encoder.disconnect(reason))
             else:
                 self.out.append(self._encoder.connack(reason, is_present=False, found={}))
-            self._codec.state = ConnectionState.CLOSED
-            self._release()
+            self._close_after_send()
 
     def _broke_a_rule(self, error: MqttError) -> None:
         self._log_failure(error, 0)
         self._leave(error.reason)
 
-    def _fail(self, error: errors.AmqpError) -> None:
-        if self._codec.state is ConnectionState.RUNNING and not self._is_over:
-            self._log_failure(error, 0)
-            self._leave(reason_of(error))
+    def on_connection_error(self, error: errors.AmqpError) -> None:
+        """Send DISCONNECT or CONNACK with the matching reason code."""
+        self._log_failure(error, 0)
+        self._leave(reason_of(error))
 
     def _refused(self, error: Exception) -> None:
         self._broke_a_rule(MqttError(reason_of(error), str(error)))
@@ -455,10 +457,6 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         super()._release()
         will, self._will = self._will, None
         self._wills.lost(self._key, will, expiry_s=self._client.expiry_s)
-
-    async def _watch_heartbeats(self) -> None:
-        """Give the client up when it is silent for one and a half keep-alive intervals."""
-        await self._watch_silence(self.session.heartbeat_s / SILENT_LOOKS)
 
     def _kept_bytes(self, event: object) -> int:
         return _kept_bytes(event)

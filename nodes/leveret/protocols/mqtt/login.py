@@ -6,11 +6,9 @@ CONNACK is the actor's to write, behind which the session is as it was; only a r
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Any, Final
 
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.events import Event
-from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.beginning import Beginning, HandshakeFailed
@@ -40,14 +38,13 @@ class Codec(OneChannelCodec[Decoder]):
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the octets that end the conversation after a crash."""
-        self.state = ConnectionState.CLOSED
         return Encoder(self.decoder.level).disconnect(Reason.UNSPECIFIED_ERROR)
 
 
 class Login(Beginning[Codec]):
     """One connection's way to CONNACK."""
 
-    async def run(self, number: int) -> tuple[Session, list[Event]]:
+    async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is CONNECT."""
         events: list[object] = []
         while not events:
@@ -86,8 +83,7 @@ class Login(Beginning[Codec]):
             mechanism=self.mechanism,
             protocol=f"MQTT {VERSIONS[connect.level]}",
         )
-        self._protocol.state = ConnectionState.RUNNING
-        return session, events  # type: ignore[return-value]
+        return session, events
 
     def _enter(self, number: int, user: str, vhost: str) -> None:
         """Count the connection, if the virtual host takes it."""
@@ -103,7 +99,6 @@ class Login(Beginning[Codec]):
     async def _refuse(self, reason: Reason) -> None:
         # A client whose version is not known is answered in that of 3.1.1, as the standard says.
         encoder = Encoder(self._protocol.decoder.level)
-        self._protocol.state = ConnectionState.CLOSED
         await self._stream.send_all(encoder.connack(reason, is_present=False, found={}))
 
 

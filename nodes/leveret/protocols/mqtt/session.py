@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 import msgspec
 import trio
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import Right
 from leveret.broker.arguments import decode_arguments
@@ -237,16 +237,11 @@ class MqttSession:
             channel.settling.limit(channel.prefetch)
         # What is refused below is refused because somebody else has the queue still.
         naming.check(channel, "queue", name, "read")
-        method = spec.BasicConsume(
-            queue=name,
-            consumer_tag=tag,
-            no_ack=tag == UNACKNOWLEDGED,
-            exclusive=tag == ACKNOWLEDGED,
-        )
+        no_ack, exclusive = tag == UNACKNOWLEDGED, tag == ACKNOWLEDGED
         deadline_s = trio.current_time() + SESSION_FREE_WITHIN_S
         while True:
             try:
-                await consumers.consume(channel, method)
+                await consumers.consume(channel, name, tag, no_ack=no_ack, exclusive=exclusive)
             except errors.AmqpError as error:
                 if error.reply_code != 403 or channel.is_closed:
                     raise
@@ -394,7 +389,7 @@ class MqttSession:
         queue, tag = self._place(topic_filter, known)
         if known.filter.group:
             # The others of its group go on.
-            await consumers.cancel(self._channel(), spec.BasicCancel(consumer_tag=tag, nowait=True))
+            await consumers.cancel(self._channel(), tag)
             if self.is_kept:
                 await asking.change(self._channel(), self._mark_of(Unbind, topic_filter, known))
         else:
@@ -412,7 +407,7 @@ class MqttSession:
         tag = ACKNOWLEDGED if subscription.qos else UNACKNOWLEDGED
         return passing_queue(self.client_id, tag, self._mark), tag
 
-    def _arguments(self, subscription: Subscription) -> dict[str, object]:
+    def _arguments(self, subscription: Subscription) -> dict[str, Value]:
         """Return what a binding says of its subscription, if that is to outlive the connection."""
         if subscription.filter.group or not self.is_kept:
             return {}
@@ -427,15 +422,14 @@ class MqttSession:
         if not is_passing:
             expiry_s = max(self.expiry_s, SHARED_EXPIRY_MIN_S if is_shared else 1)
             arguments["x-expires"] = expiry_s * 1000
-        method = spec.QueueDeclare(
-            queue=name,
-            durable=not is_passing,
-            exclusive=is_passing,
-            nowait=True,
-            arguments=arguments,
-        )
         try:
-            await queues.declare_queue(self._channel(), method)
+            await queues.declare_queue(
+                self._channel(),
+                name,
+                durable=not is_passing,
+                exclusive=is_passing,
+                arguments=arguments,
+            )
         except errors.AmqpError as error:
             # Another member may have been faster, whose sessions have another end.
             is_there = is_shared and naming.queue_named(self._channel(), name) is not None
@@ -443,15 +437,9 @@ class MqttSession:
                 raise
 
     async def _bind(self, queue: str, subscription: Subscription, *, binds: bool) -> None:
-        kind = spec.QueueBind if binds else spec.QueueUnbind
+        key, arguments = subscription.filter.binding_key, self._arguments(subscription)
         await bindings.bind_queue(
-            self._channel(),
-            kind(
-                queue=queue,
-                exchange=EXCHANGE,
-                routing_key=subscription.filter.binding_key,
-                arguments=self._arguments(subscription),  # type: ignore[arg-type]
-            ),
+            self._channel(), queue, EXCHANGE, key, arguments, unbind=not binds
         )
 
 

@@ -8,15 +8,13 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from leveret.actors import tell
-from leveret.amqp import errors, events, spec
+from leveret.amqp import errors
 from leveret.amqp.delivery import encode_route
 from leveret.amqp.errors import ProtocolError
-from leveret.amqp.states import ConnectionState
 from leveret.broker.channels.operations import naming
 from leveret.broker.connections.connection import CLOSE_WITHIN_S
 from leveret.broker.connections.dialect import Dialect
-from leveret.broker.connections.messages import Beat, HungUp
+from leveret.broker.connections.messages import HungUp
 from leveret.broker.connections.one_channel import CHANNEL, OneChannelConnection
 from leveret.broker.publishing.run import MESSAGE_BYTES
 
@@ -27,12 +25,13 @@ from .frames import Frame, StompError, error_of, is_number
 from .headers import header_of
 from .login import Codec, Login, beats_of
 from .subscriptions import Subscriptions, destination_of
-from .transactions import Settlement, Transactions
+from .transactions import Send, Settlement, Transactions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from leveret.broker.channels.seams import Encoder
+    from leveret.broker.channels.transaction import End
     from leveret.broker.connections.conversation import Conversation
     from leveret.broker.connections.one_channel import Then
 
@@ -47,7 +46,6 @@ SILENT_LOOKS: Final = 3
 the sixth, after two intervals, as RabbitMQ does."""
 HEADER_BYTES: Final = 64
 """The memory that a decoded header takes in addition to its size."""
-BEAT: Final = b"\n"
 SEPARATOR: Final = "@@"
 """Between the parts of a message's identifier: consumer tag, session and delivery tag."""
 
@@ -56,12 +54,12 @@ class StompConnection(OneChannelConnection[str]):
     """See the module."""
 
     finishes_work = True
+    heartbeat_frame = b"\n"
 
     def __init__(self, conversation: Conversation[Codec], *, server: str) -> None:
         """As `ConnectionActor`. server: what the client is told of the broker."""
         super().__init__(conversation)
-        self._codec = conversation.protocol
-        self.version = self._codec.decoder.version or ""
+        self.version = conversation.protocol.decoder.version or ""
         self._subscriptions = Subscriptions(self.services, self.vhost, lambda: self.channel)
         self._server = server
         self._session_id = f"session-{naming.unique(self.services.random_bytes(16))}"
@@ -71,13 +69,6 @@ class StompConnection(OneChannelConnection[str]):
 
     async def start(self) -> None:
         """Beat from CONNECTED on, which tells of it."""
-
-    def receive(self, message: object) -> None:
-        """Handle one message."""
-        if isinstance(message, Beat):
-            self.out.append(BEAT)
-        else:
-            super().receive(message)
 
     # What the client says
 
@@ -129,8 +120,7 @@ class StompConnection(OneChannelConnection[str]):
                         self._answer(receipt, self._perform(step))
                 self._done(frame, tags)
             case "DISCONNECT":
-                self.channel.publishing.send_run()
-                self.channel.settling.settle_now()
+                self.channel.flush()
                 self._work_for(frame, self._disconnect, self._leave_in_order)
             case "CONNECT" | "STOMP":
                 self._connect(frame)
@@ -168,14 +158,9 @@ class StompConnection(OneChannelConnection[str]):
         )
         self.out.append(encode("CONNECTED", headers, version="1.0"))
         if says_s:
-            self.beside(self._beat(says_s / 2))
+            self.beside(self._send_heartbeats(says_s / 2))
         if hears_s:
             self.beside(self._watch_silence(hears_s / SILENT_LOOKS))
-
-    async def _beat(self, every_s: float) -> None:
-        while True:
-            await trio.sleep(every_s)
-            tell(self.ref, Beat())
 
     # Publishing
 
@@ -203,9 +188,7 @@ class StompConnection(OneChannelConnection[str]):
             return
         if reply_to in reply_queues:
             headers["reply-to"] = reply_queues[reply_to]
-        route = _route_of(destination)
-        event = events.Publish(CHANNEL, route, False, False, header_of(frame), frame.body)
-        self._perform_or_hold(event, frame)
+        self._perform_or_hold(Send(_route_of(destination), header_of(frame), frame.body), frame)
 
     def _perform_or_hold(self, step: Step, frame: Frame) -> None:
         """Do what a frame says, now or when its transaction is committed."""
@@ -218,17 +201,18 @@ class StompConnection(OneChannelConnection[str]):
 
     def _perform(self, step: Step) -> tuple[int, ...]:
         """Do what a frame says; return the confirm number of its message."""
-        if type(step) is events.Publish:
-            self._on_channel(CHANNEL, step)
+        if isinstance(step, Send):
             self._issued += 1
+            channel = self._channels.get(CHANNEL)
+            if channel is not None:  # an earlier step of a transaction may have closed it
+                self._touched[CHANNEL] = channel
+                try:
+                    channel.publish(*step, mandatory=False)
+                except errors.AmqpError as error:
+                    channel.fail(error)
             return (self._issued,)
-        assert isinstance(step, Settlement)
         for delivery_tag in step.subscription.up_to(step.delivery_tag):
-            if step.is_ack:
-                self._on_channel(CHANNEL, events.Ack(CHANNEL, delivery_tag, False))
-            else:
-                nack = spec.BasicNack(delivery_tag=delivery_tag, requeue=step.requeues)
-                self._on_channel(CHANNEL, nack)
+            self._settle_delivery(delivery_tag, step.end)
         return ()
 
     def _done(self, frame: Frame, tags: Sequence[int] = ()) -> None:
@@ -285,11 +269,11 @@ class StompConnection(OneChannelConnection[str]):
             raise StompError(
                 "Subscription not found", f'Message with id "{text}" has no subscription'
             )
-        requeues = frame.flag("requeue") is not False
-        step = Settlement(subscription, int(number), command == "ACK", requeues)
+        end: End = "reject" if frame.flag("requeue") is False else "requeue"
+        step = Settlement(subscription, int(number), "ack" if command == "ACK" else end)
         self._perform_or_hold(step, frame)
 
-    def write_cancel(self, channel: int, tag: str) -> None:
+    def on_cancel(self, channel: int, tag: str) -> None:
         """Tell the client that a subscription has ended with its queue."""
         subscription = self._subscriptions.by_tag.pop(tag, None)
         if subscription is not None:
@@ -315,15 +299,14 @@ class StompConnection(OneChannelConnection[str]):
         """End the connection behind all that the client said."""
         self.channel.publishing.write_confirms()
         self._done(frame)
-        self._codec.state = ConnectionState.CLOSED
-        self._release()
+        self._close_after_send()
 
     def _say(self, error: StompError, receipt: str | None = None) -> None:
         """Tell the client of an error.
 
         receipt: what the frame asked for that it is about.
         """
-        if self._codec.state is not ConnectionState.RUNNING or self._is_over:
+        if not self._is_running:
             return
         log.log(
             logging.WARNING if error.is_end else logging.INFO,
@@ -334,13 +317,13 @@ class StompConnection(OneChannelConnection[str]):
             error.headers = {"receipt-id": receipt, **error.headers}
         self.out.append(encode_error(error, self.version))
         if error.is_end:
-            self._codec.state = ConnectionState.CLOSED
-            self._release()
+            self._close_after_send()
 
     def _refused(self, error: ProtocolError) -> None:
         self._say(error_of(error), self._receipt)
 
-    def _fail(self, error: errors.AmqpError) -> None:
+    def on_connection_error(self, error: errors.AmqpError) -> None:
+        """Send an ERROR frame."""
         self._say(error_of(error))
 
 

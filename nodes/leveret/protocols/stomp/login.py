@@ -6,11 +6,9 @@ CONNECTED is the actor's to write; only a refusal is said here.
 from __future__ import annotations
 
 import logging
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.events import Event
-from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.beginning import Beginning, HandshakeFailed
@@ -32,14 +30,13 @@ class Codec(OneChannelCodec[Decoder]):
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the octets that end the conversation after a crash."""
-        self.state = ConnectionState.CLOSED
         return encode_error(error_of(error), self.decoder.version)
 
 
 class Login(Beginning[Codec]):
     """One connection's way to CONNECTED."""
 
-    async def run(self, number: int) -> tuple[Session, list[Event]]:
+    async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is CONNECT."""
         events: list[object] = []
         while not events:
@@ -52,8 +49,7 @@ class Login(Beginning[Codec]):
             session = await self._enter(number, connect)
         except StompError as error:
             await self._refuse(error)
-        self._protocol.state = ConnectionState.RUNNING
-        return session, events  # type: ignore[return-value]
+        return session, events
 
     async def _enter(self, number: int, connect: Frame) -> Session:
         if not self._protocol.decoder.version:
@@ -97,7 +93,6 @@ class Login(Beginning[Codec]):
         log.warning(
             "refused a client's connection", extra={"connection": self._name, "reason": str(error)}
         )
-        self._protocol.state = ConnectionState.CLOSED
         await self._stream.send_all(encode_error(error, self._protocol.decoder.version))
         raise HandshakeFailed
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.fields import Long, Timestamp, Value
 from leveret.broker.channels.operations import bindings, consumers, naming, queues
 from leveret.broker.channels.state import ChannelState
@@ -186,15 +186,14 @@ class Subscriptions:
         if durable is None:
             durable = not is_own
         exclusive, auto_delete = frame.flag("exclusive"), frame.flag("auto-delete")
-        method = spec.QueueDeclare(
-            queue=name,
+        await queues.declare_queue(
+            self._channel(),
+            name,
             durable=durable,
             exclusive=(not durable and not is_own) if exclusive is None else exclusive,
             auto_delete=(not durable or is_own) if auto_delete is None else auto_delete,
-            nowait=True,
             arguments=queue_arguments(frame),
         )
-        await queues.declare_queue(self._channel(), method)
 
     async def prepare(self, frame: Frame) -> None:
         """Make the queues that a SEND frame needs."""
@@ -208,16 +207,12 @@ class Subscriptions:
 
     async def _make_reply_queue(self, name: str) -> None:
         channel = self._channel()
-        await queues.declare_queue(
-            channel, spec.QueueDeclare(exclusive=True, auto_delete=True, nowait=True)
-        )
+        await queues.declare_queue(channel, exclusive=True, auto_delete=True)
         queue, tag = channel.last_queue, f"T_{name}"
         self.by_tag[tag] = Subscription(
             name, name, parse_destination(f"/amq/queue/{queue}"), "auto", deque()
         )
-        await consumers.consume(
-            channel, spec.BasicConsume(queue=queue, consumer_tag=tag, no_ack=True)
-        )
+        await consumers.consume(channel, queue, tag, no_ack=True)
         self.reply_queues[name] = queue
 
     async def subscribe(self, frame: Frame) -> None:
@@ -256,25 +251,16 @@ class Subscriptions:
             frame.headers.get("id"), description, destination, mode, deque()
         )
         channel.prefetch = min(prefetch, PREFETCH_MAX)
-        method = spec.BasicConsume(
-            queue=name, consumer_tag=tag, no_ack=mode == "auto", arguments=arguments
-        )
         try:
-            await consumers.consume(channel, method)
+            await consumers.consume(channel, name, tag, no_ack=mode == "auto", arguments=arguments)
             if is_own:
-                await self._bind(name, destination)
+                # Bind last: if the binding is refused, the queue is deleted with its consumer.
+                await bindings.bind_queue(
+                    self._channel(), name, destination.exchange, destination.key
+                )
         except errors.AmqpError:
             self.by_tag.pop(tag, None)
             raise
-
-    async def _bind(self, name: str, destination: Destination) -> None:
-        """Bind a queue behind its consumer, so that it goes when the binding is refused."""
-        await bindings.bind_queue(
-            self._channel(),
-            spec.QueueBind(
-                queue=name, exchange=destination.exchange, routing_key=destination.key, nowait=True
-            ),
-        )
 
     async def unsubscribe(self, frame: Frame) -> None:
         """UNSUBSCRIBE; a durable one to a topic goes with its queue if the frame says so."""
@@ -288,7 +274,7 @@ class Subscriptions:
                 f'Subscription to "{description}" not found.\n',
             )
         channel = self._channel()
-        await consumers.cancel(channel, spec.BasicCancel(consumer_tag=tag, nowait=True))
+        await consumers.cancel(channel, tag)
         if deletes and known.destination.kind == "topic":
             name = own_queue(frame, known.destination, "")
-            await queues.delete_queue_named(channel, spec.QueueDelete(queue=name, nowait=True))
+            await queues.delete_queue_named(channel, name)

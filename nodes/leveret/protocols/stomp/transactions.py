@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from leveret.amqp import events
 from leveret.broker.publishing.run import MESSAGE_BYTES
 
 from .frames import StompError
@@ -12,10 +11,19 @@ from .frames import StompError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from leveret.broker.channels.transaction import End
     from leveret.broker.clients.flow import Flow
 
     from .frames import Frame
     from .subscriptions import Subscription
+
+
+class Send(NamedTuple):
+    """The message of a SEND frame, in the form that `Channel.publish` takes."""
+
+    route: bytes
+    header: bytes
+    body: bytes
 
 
 class Settlement(NamedTuple):
@@ -23,11 +31,10 @@ class Settlement(NamedTuple):
 
     subscription: Subscription
     delivery_tag: int
-    is_ack: bool
-    requeues: bool
+    end: End
 
 
-Step: TypeAlias = events.Publish | Settlement
+Step: TypeAlias = Send | Settlement
 """What a frame does."""
 
 

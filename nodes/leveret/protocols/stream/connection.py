@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp import errors
-from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused
 from leveret.broker.channels.descriptions import ConsumerDescription
 from leveret.broker.channels.telling import tell_queue
 from leveret.broker.connections.descriptions import Describe
 from leveret.broker.connections.dialect import Dialect
-from leveret.broker.connections.messages import Beat, HungUp
+from leveret.broker.connections.messages import HungUp
 from leveret.broker.connections.one_channel import OneChannelConnection
 from leveret.broker.publishing.run import MESSAGE_BYTES
 from leveret.broker.queues.messages import (
@@ -92,6 +91,7 @@ class StreamConnection(OneChannelConnection[None]):
     """See the module."""
 
     finishes_work = True
+    heartbeat_frame = codec.HEARTBEAT
 
     def __init__(self, conversation: Conversation[Codec], *, hub: Hub, is_tls: bool) -> None:
         super().__init__(conversation)
@@ -125,8 +125,6 @@ class StreamConnection(OneChannelConnection[None]):
                 self._will_look = False
             case Check():
                 self._check()
-            case Beat():
-                self.send(codec.HEARTBEAT)
             case LeaderChanged():
                 if any(one.consumer is message.consumer for one in self.subscriptions.values()):
                     tell_queue(self, message.uid, Attach(message.consumer, again=True))
@@ -160,8 +158,7 @@ class StreamConnection(OneChannelConnection[None]):
                     self._deliver()
         if self._closing is not None and not self._submitted and self._is_open:
             self.send(codec.response(self._closing))
-            self._codec.state = ConnectionState.CLOSED
-            self._release()
+            self._close_after_send()
         return super().flush()
 
     # What the client says
@@ -534,18 +531,15 @@ class StreamConnection(OneChannelConnection[None]):
 
     def _close(self, code: Code, reason: str) -> None:
         """Ask the client to close the connection."""
-        if self._codec.state is ConnectionState.RUNNING and not self._is_over:
+        if self._is_running:
             self._log_failure(Refused(code, reason), 0)
             self.send(codec.close(code, reason))
-            self._codec.state = ConnectionState.CLOSED
-            self._release()
+            self._close_after_send()
 
-    def _fail(self, error: errors.AmqpError) -> None:
+    def on_connection_error(self, error: errors.AmqpError) -> None:
         """Hang up without a Close frame, like RabbitMQ: the JavaScript client crashes at one."""
-        if self._codec.state is ConnectionState.RUNNING and not self._is_over:
-            self._log_failure(error, 0)
-            self._codec.state = ConnectionState.CLOSED
-            self._release()
+        self._log_failure(error, 0)
+        self._close_after_send()
 
     def _refused(self, error: errors.ProtocolError) -> None:
         self._close(Code.INTERNAL_ERROR, str(error))

@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import trio
 
-from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning, HandshakeFailed
-from leveret.broker.connections.handshake import credentials
+from leveret.broker.connections.beginning import Beginning, HandshakeFailed, credentials
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from . import codec, frames
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from leveret.amqp.errors import AmqpError
-    from leveret.amqp.events import Event
     from leveret.catalog.model import User
 
     from .hub import Hub
@@ -52,7 +49,6 @@ class Codec(OneChannelCodec[codec.Decoder]):
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the bytes that end the connection after a crash."""
-        self.state = ConnectionState.CLOSED
         return codec.close(Code.INTERNAL_ERROR, error.reply_text)
 
 
@@ -64,7 +60,7 @@ class Login(Beginning[Codec]):
         self._hub = hub
         self._events: deque[Any] = deque()
 
-    async def run(self, number: int) -> tuple[Session, list[Event]]:
+    async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is `Open`."""
         peer = await self._expect(frames.PeerProperties)
         ours = {name: one for name, one in self._greeting.properties.items() if type(one) is str}
@@ -80,7 +76,6 @@ class Login(Beginning[Codec]):
             self._tallies.enter(number, user, opening.vhost)
         except VirtualHostRefused as error:
             await self._refuse(str(error), codec.response(opening, Code.NO_ACCESS_TO_VHOST))
-        self._protocol.state = ConnectionState.RUNNING
         self._protocol.frame_max = tune.frame_max
         self._protocol.log_in_again = self._log_in
         name = peer.properties.get("connection_name", "")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.routing.binding_checks import check_binding
@@ -17,6 +17,7 @@ from leveret.catalog.model import Binding
 
 from .asking import catch_up, change, make_event_exchange
 from .naming import (
+    NO_ARGUMENTS,
     check,
     check_not_default,
     check_owner,
@@ -30,42 +31,48 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from leveret.amqp.fields import Value
-    from leveret.amqp.method import Method
     from leveret.broker.channels.state import ChannelState
 
 
 async def bind_exchange(
-    channel: ChannelState, method: spec.ExchangeBind | spec.ExchangeUnbind
-) -> Method | None:
-    """exchange.bind and exchange.unbind."""
-    binds = isinstance(method, spec.ExchangeBind)
-    source, destination = without_line_ends(method.source), without_line_ends(method.destination)
+    channel: ChannelState,
+    destination: str,
+    source: str,
+    routing_key: str,
+    arguments: Mapping[str, Value] = NO_ARGUMENTS,
+    *,
+    unbind: bool = False,
+) -> None:
+    """Bind the exchange `destination` to the exchange `source`, or remove that binding."""
+    source, destination = without_line_ends(source), without_line_ends(destination)
     check_not_default(source)
     check_not_default(destination)
     check(channel, "exchange", destination, "write")
     check(channel, "exchange", source, "read")
     await _bind(
         channel,
-        binds=binds,
+        binds=not unbind,
         source=source,
         kind="exchange",
         destination=destination,
-        routing_key=method.routing_key,
-        table=method.arguments,
+        routing_key=routing_key,
+        table=arguments,
     )
-    if method.nowait:
-        return None
-    return spec.ExchangeBindOk() if binds else spec.ExchangeUnbindOk()
 
 
 async def bind_queue(
-    channel: ChannelState, method: spec.QueueBind | spec.QueueUnbind
-) -> Method | None:
-    """queue.bind and queue.unbind."""
-    name = without_line_ends(queue_name(channel, method.queue))
-    source = without_line_ends(method.exchange)
-    routing_key = method.routing_key
-    if not method.queue and not routing_key:
+    channel: ChannelState,
+    name: str,
+    exchange: str,
+    routing_key: str,
+    arguments: Mapping[str, Value] = NO_ARGUMENTS,
+    *,
+    unbind: bool = False,
+) -> None:
+    """Bind a queue to an exchange, or remove that binding."""
+    is_default_key = not name and not routing_key
+    name, source = without_line_ends(queue_name(channel, name)), without_line_ends(exchange)
+    if is_default_key:
         routing_key = name  # "the server uses the name of the current queue for both"
     check_not_default(source)
     check(channel, "queue", name, "write")
@@ -78,16 +85,13 @@ async def bind_queue(
         check_owner(channel, queue)
     await _bind(
         channel,
-        binds=isinstance(method, spec.QueueBind),
+        binds=not unbind,
         source=source,
         kind="queue",
         destination=name,
         routing_key=routing_key,
-        table=method.arguments,
+        table=arguments,
     )
-    if isinstance(method, spec.QueueUnbind):
-        return spec.QueueUnbindOk()
-    return None if method.nowait else spec.QueueBindOk()
 
 
 async def _bind(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.entries import ConsumerEntry
 from leveret.broker.queues.messages import (
@@ -30,6 +30,7 @@ from leveret.consensus import Durability
 
 from .asking import LED_WITHIN_S, WITHIN_S, ask, ask_queue, find
 from .naming import (
+    NO_ARGUMENTS,
     check,
     check_owner,
     make_consumer_tag,
@@ -39,8 +40,11 @@ from .naming import (
 )
 
 if TYPE_CHECKING:
-    from leveret.amqp.method import Method
+    from collections.abc import Mapping
+
+    from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
+    from leveret.broker.queues.protocol import Got
     from leveret.broker.stream_arguments import Start
     from leveret.catalog.model import Queue
 
@@ -49,13 +53,23 @@ COMES_BACK: Final = "x-leveret-comes-back"
 
 
 async def consume(
-    channel: ChannelState, method: spec.BasicConsume, *, selector: bytes | None = None
-) -> Method | None:
-    """basic.consume. selector: see `LocalConsumer`."""
+    channel: ChannelState,
+    name: str,
+    tag: str,
+    *,
+    no_ack: bool = False,
+    exclusive: bool = False,
+    arguments: Mapping[str, Value] = NO_ARGUMENTS,
+    selector: bytes | None = None,
+) -> str:
+    """Add a consumer to the queue `name`, and return its tag. An empty `tag` gets generated.
+
+    Deliveries start when the caller passes the tag to `Consuming.ready`. For `selector`, see
+    `LocalConsumer`.
+    """
     connection = channel.connection
-    name = queue_name(channel, method.queue)
+    name = queue_name(channel, name)
     check(channel, "queue", name, "read")
-    tag = method.consumer_tag
     if tag in channel.consumers:
         raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
     queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
@@ -63,7 +77,7 @@ async def consume(
     if not tag:
         tag = make_consumer_tag(channel)
     where = f"for queue '{name}' in vhost '{channel.vhost}'"
-    priority = method.arguments.get("x-priority", 0)
+    priority = arguments.get("x-priority", 0)
     if isinstance(priority, bool) or not isinstance(priority, int):
         raise errors.precondition_failed(
             f"invalid arg 'x-priority' {where}: \"expected integer, got {wire_type(priority)}\""
@@ -71,42 +85,42 @@ async def consume(
     stream = None
     if is_stream(queue):
         stream = StreamPosition(
-            _start_on_stream(channel, queue, method, where=where),
-            filter_of(method.arguments, where=where),
+            _start_on_stream(channel, queue, arguments, no_ack=no_ack, where=where),
+            filter_of(arguments, where=where),
         )
-    elif OFFSET in method.arguments:
+    elif OFFSET in arguments:
         raise wrong_argument(OFFSET, queue, where=where)
     consumer = LocalConsumer(
         number=channel.services.directory.next_consumer_number(),
         connection=connection.ref,
         channel=channel.number,
         tag=tag,
-        no_ack=method.no_ack and channel.settling.sharing is None,
-        exclusive=method.exclusive,
+        no_ack=no_ack and channel.settling.sharing is None,
+        exclusive=exclusive,
         prefetch=channel.prefetch,
         priority=int(priority),
         stream=stream,
     )
-    consumer.reads_ahead = not method.no_ack and channel.prefetch > 0 and stream is None
+    consumer.reads_ahead = not no_ack and channel.prefetch > 0 and stream is None
     if stream is None:
-        wanted = Durability.parse(method.arguments.get("x-durability"))
+        wanted = Durability.parse(arguments.get("x-durability"))
         consumer.durability = wanted if queue.shard > 0 else Durability.WRITTEN
     consumer.selector = selector
     consumer.holding = WeakMethod(channel.consuming.held_by)
-    consumer.timeout_ms = _timeout_of(method, where=where)
+    consumer.timeout_ms = _timeout_of(arguments, where=where)
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     entry = ConsumerEntry(
         queue.uid,
         consumer,
         connection.encoder_of(channel.number, tag),
         channel.prefetch,
-        auto_ack=method.no_ack,
+        auto_ack=no_ack,
     )
     channel.consumers[tag] = entry
     if channel.settling.sharing is not None:
         channel.settling.sharing.join(entry)
     try:
-        comes_back = method.arguments.get(COMES_BACK) is True
+        comes_back = arguments.get(COMES_BACK) is True
         await _attach(channel, queue, consumer, comes_back=comes_back)
     except ExclusiveUse:
         channel.consuming.forget(tag)
@@ -116,10 +130,7 @@ async def consume(
     except QueueGone:
         channel.consuming.forget(tag)
         raise no_queue(channel, name) from None
-    if method.nowait:
-        channel.consuming.ready(tag)
-        return None
-    return spec.BasicConsumeOk(consumer_tag=tag)
+    return tag
 
 
 async def _attach(
@@ -149,44 +160,49 @@ async def _attach(
 
 
 def _start_on_stream(
-    channel: ChannelState, queue: Queue, method: spec.BasicConsume, *, where: str
+    channel: ChannelState, queue: Queue, arguments: Mapping[str, Value], *, no_ack: bool, where: str
 ) -> Start:
     """Return where a consumer of a stream begins.
 
     Raises:
         AmqpError: 406 or 540, a stream is not consumed like that.
     """
-    if "x-priority" in method.arguments:
+    if "x-priority" in arguments:
         raise wrong_argument("x-priority", queue, where=where)
     if not channel.prefetch:
         raise errors.precondition_failed(
             "consumer prefetch count is not set for stream "
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
-    if method.no_ack:
+    if no_ack:
         raise errors.not_implemented(
             "automatic acknowledgement not supported by stream "
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
-    return start_of(method.arguments, where=where)
+    return start_of(arguments, where=where)
 
 
-async def cancel(channel: ChannelState, method: spec.BasicCancel) -> Method | None:
-    """basic.cancel."""
-    entry = channel.consumers.get(method.consumer_tag)
+async def stop_deliveries(channel: ChannelState, tag: str) -> None:
+    """Wait until a consumer's queue sends it no more messages."""
+    entry = channel.consumers.get(tag)
     if entry is not None:
         queue = channel.services.catalog.model.queue_by_uid(entry.uid)
         if queue is not None:
             await ask(channel, queue, Cancel(entry.consumer))
-    if method.nowait:
-        channel.consuming.forget(method.consumer_tag)
-        return None
-    return spec.BasicCancelOk(consumer_tag=method.consumer_tag)
 
 
-async def get(channel: ChannelState, method: spec.BasicGet) -> Method | None:
-    """basic.get."""
-    name = queue_name(channel, method.queue)
+async def cancel(channel: ChannelState, tag: str) -> None:
+    """Remove a consumer. The client can still settle the messages that it has received."""
+    await stop_deliveries(channel, tag)
+    channel.consuming.forget(tag)
+
+
+async def get(channel: ChannelState, name: str, *, no_ack: bool) -> tuple[int, Got] | None:
+    """Take one message from a queue, and return its delivery tag and the message.
+
+    Returns None if the queue is empty, or if the channel has closed meanwhile.
+    """
+    name = queue_name(channel, name)
     check(channel, "queue", name, "read")
     queue = queue_named(channel, name)
     if queue is None:
@@ -199,24 +215,22 @@ async def get(channel: ChannelState, method: spec.BasicGet) -> Method | None:
             f"cannot obtain access to locked queue '{name}' in vhost '{channel.vhost}'. "
             "basic.get operations are not supported by quorum queues with single active consumer"
         )
-    entry = channel.consuming.holder(queue.uid, no_ack=method.no_ack)
+    entry = channel.consuming.holder(queue.uid, no_ack=no_ack)
     got = await ask(channel, queue, Get(entry.consumer))
     if got is None:
         channel.services.counters.get_nothing(channel.counts, queue.uid)
-        return spec.BasicGetEmpty()
-    if not channel.is_closed:  # else the message is on its way back
-        channel.publishing.answer()
-        channel.consuming.write_got(entry, got)
-    return None
+    if got is None or channel.is_closed:  # closing the channel has requeued the message
+        return None
+    return channel.consuming.register_get(entry, got), got
 
 
-def _timeout_of(method: spec.BasicConsume, *, where: str) -> int | None:
+def _timeout_of(arguments: Mapping[str, Value], *, where: str) -> int | None:
     """Return how long the consumer says that it may hold a message (ms); None if it does not.
 
     Raises:
         AmqpError: 406, it is no such number.
     """
-    timeout = method.arguments.get("x-consumer-timeout")
+    timeout = arguments.get("x-consumer-timeout")
     if timeout is None:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, int):

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
-from leveret.broker import arguments
+from leveret.broker.arguments import (
+    check_exchange,
+    check_exchange_name,
+    check_same,
+    check_same_arguments,
+    decode_arguments,
+)
 from leveret.broker.channels.publishing import no_exchange
 from leveret.broker.queues.messages import Count
 from leveret.catalog.catalog import ChangeRefused
@@ -18,6 +24,7 @@ from leveret.catalog.model import Exchange, Queue
 
 from .asking import ask, change, find, make_event_exchange, still_there
 from .naming import (
+    NO_ARGUMENTS,
     RESERVED,
     check,
     check_not_default,
@@ -26,7 +33,9 @@ from .naming import (
 )
 
 if TYPE_CHECKING:
-    from leveret.amqp.method import Method
+    from collections.abc import Mapping
+
+    from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
 
 
@@ -39,18 +48,31 @@ async def find_exchange(channel: ChannelState, name: str) -> None:
     await find(channel, lambda: exchange_named(channel, name), no_exchange(channel.vhost, name))
 
 
-async def declare_exchange(channel: ChannelState, method: spec.ExchangeDeclare) -> Method | None:
-    """exchange.declare."""
-    vhost, name = channel.vhost, without_line_ends(method.exchange)
+async def declare_exchange_passively(channel: ChannelState, name: str) -> None:
+    """Check that an exchange exists."""
+    name = without_line_ends(name)
     await make_event_exchange(channel, name)
-    if method.passive:
-        check_not_default(name)
-        await find(channel, lambda: exchange_named(channel, name), no_exchange(channel.vhost, name))
-        return None if method.nowait else spec.ExchangeDeclareOk()
-    arguments.check_exchange(method.type, method.arguments)
+    check_not_default(name)
+    await find_exchange(channel, name)
+
+
+async def declare_exchange(
+    channel: ChannelState,
+    name: str,
+    *,
+    type: str = "direct",  # noqa: A002 - the field's name in every protocol
+    durable: bool = False,
+    auto_delete: bool = False,
+    internal: bool = False,
+    arguments: Mapping[str, Value] = NO_ARGUMENTS,
+) -> None:
+    """Create an exchange, or check that the existing one has the same properties."""
+    vhost, name = channel.vhost, without_line_ends(name)
+    await make_event_exchange(channel, name)
+    check_exchange(type, arguments)
     check_not_default(name)
     check(channel, "exchange", name, "configure")
-    alternate = method.arguments.get("alternate-exchange")
+    alternate = arguments.get("alternate-exchange")
     if isinstance(alternate, str):
         check(channel, "exchange", name, "read")
         check(channel, "exchange", alternate, "write")
@@ -70,31 +92,31 @@ async def declare_exchange(channel: ChannelState, method: spec.ExchangeDeclare) 
     if current is None:
         if name.startswith(RESERVED):
             raise errors.access_refused(f"exchange name '{name}' contains reserved prefix 'amq.*'")
-        arguments.check_exchange_name(
-            method.arguments, "alternate-exchange", f"exchange '{name}' in vhost '{vhost}'"
+        check_exchange_name(
+            arguments, "alternate-exchange", f"exchange '{name}' in vhost '{vhost}'"
         )
         done = await change(
             channel,
             DeclareExchange(
                 vhost,
                 name,
-                method.type,
-                method.durable,
-                method.auto_delete,
-                method.internal,
-                encode_table(method.arguments),
+                type,
+                durable,
+                auto_delete,
+                internal,
+                encode_table(arguments),
             ),
         )
         current = cast("Exchange", done.entity)
-    arguments.check_same(
+    check_same(
         "exchange",
         name,
         vhost,
         wanted={
-            "type": method.type,
-            "durable": method.durable,
-            "auto_delete": method.auto_delete,
-            "internal": method.internal,
+            "type": type,
+            "durable": durable,
+            "auto_delete": auto_delete,
+            "internal": internal,
         },
         current={
             "type": current.type,
@@ -103,15 +125,14 @@ async def declare_exchange(channel: ChannelState, method: spec.ExchangeDeclare) 
             "internal": current.internal,
         },
     )
-    arguments.check_same_arguments(
+    check_same_arguments(
         "exchange",
         name,
         vhost,
-        wanted=method.arguments,
-        current=arguments.decode_arguments(current.arguments),
+        wanted=arguments,
+        current=decode_arguments(current.arguments),
         keys=("alternate-exchange",),
     )
-    return None if method.nowait else spec.ExchangeDeclareOk()
 
 
 def _goes_with(channel: ChannelState, exchange: Exchange) -> Queue | None:
@@ -131,9 +152,9 @@ def _goes_with(channel: ChannelState, exchange: Exchange) -> Queue | None:
     return found
 
 
-async def delete_exchange(channel: ChannelState, method: spec.ExchangeDelete) -> Method | None:
-    """exchange.delete."""
-    vhost, name = channel.vhost, without_line_ends(method.exchange)
+async def delete_exchange(channel: ChannelState, name: str, *, if_unused: bool = False) -> None:
+    """Delete an exchange, if it exists."""
+    vhost, name = channel.vhost, without_line_ends(name)
     check_not_default(name)
     check(channel, "exchange", name, "configure")
     if name.startswith(RESERVED):
@@ -141,7 +162,7 @@ async def delete_exchange(channel: ChannelState, method: spec.ExchangeDelete) ->
             f"deletion of system exchange '{name}' in vhost '{vhost}' not allowed"
         )
     try:
-        await change(channel, DeleteExchange(vhost, name, method.if_unused))
+        await change(channel, DeleteExchange(vhost, name, if_unused))
     except ChangeRefused as error:
         if error.refusal.kind == "in_use":
             raise errors.precondition_failed(
@@ -149,4 +170,3 @@ async def delete_exchange(channel: ChannelState, method: spec.ExchangeDelete) ->
             ) from None
         if error.refusal.kind != "not_found":
             raise
-    return None if method.nowait else spec.ExchangeDeleteOk()

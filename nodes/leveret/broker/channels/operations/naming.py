@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from base64 import urlsafe_b64encode
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import errors
 from leveret.catalog.model import Exchange, Queue
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from leveret.amqp.fields import Value
     from leveret.broker.access import ResourceKind, Right
     from leveret.broker.channels.state import ChannelState
 
 
 RESERVED: Final = "amq."
 """What names begin with that only the broker gives."""
+NO_ARGUMENTS: Final[Mapping[str, Value]] = MappingProxyType({})
 
 
 def exchange_named(channel: ChannelState, name: str) -> Exchange | None:

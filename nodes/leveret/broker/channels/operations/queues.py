@@ -7,9 +7,16 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import asdict
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
-from leveret.broker import arguments, stream_arguments
+from leveret.broker import stream_arguments
+from leveret.broker.arguments import (
+    check_queue,
+    check_same,
+    check_same_arguments,
+    decode_arguments,
+    with_default_type,
+)
 from leveret.broker.queues.messages import Count, Purge, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
@@ -19,8 +26,9 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Queue
 
-from .asking import ask, catch_up, change, declare, fill, find, still_there
+from .asking import ask, catch_up, change, declare, find, still_there
 from .naming import (
+    NO_ARGUMENTS,
     RESERVED,
     check,
     check_owner,
@@ -32,42 +40,22 @@ from .naming import (
 )
 
 if TYPE_CHECKING:
-    from leveret.amqp.method import Method
+    from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
 
-MADE_ANEW_MAX = 3
-"""How often a declaration makes its queue before it says that there is none: others delete it."""
 
-
-async def declare_queue(channel: ChannelState, method: spec.QueueDeclare) -> Method | None:
-    """queue.declare."""
-    name = without_line_ends(method.queue)
-    for _ in range(MADE_ANEW_MAX):
-        if method.passive:
-            missing = no_queue(channel, name)
-            queue, is_new = await find(channel, lambda: queue_named(channel, name), missing), False
-            if method.arguments.get("x-compare") is True:
-                check(channel, "queue", name, "configure")
-                _check_arguments(queue, method.arguments)
-        else:
-            queue, is_new = await _make_queue(channel, method)
-        check_owner(channel, queue)
-        channel.last_queue = queue.name
-        if method.nowait:
-            return None
-        if is_new:
-            # To ask would make an actor here and one at its leader, which idle queues do without.
-            return spec.QueueDeclareOk(queue=queue.name, message_count=0, consumer_count=0)
-        counts = await fill(channel, queue)
-        if counts is not None:
-            return spec.QueueDeclareOk(
-                queue=queue.name, message_count=counts.ready, consumer_count=counts.consumers
-            )
-        if method.passive or channel.is_closed:
-            break
-        # It has gone since it was found, most often with the node that was its home: what its
-        # client declares again after that loss is to be there, not missing.
-    raise no_queue(channel, queue.name)
+async def declare_queue_passively(
+    channel: ChannelState, name: str, arguments: Mapping[str, Value]
+) -> Queue:
+    """Return an existing queue. If `arguments` has `x-compare`, they must match the queue's."""
+    name = without_line_ends(name)
+    queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
+    if arguments.get("x-compare") is True:
+        check(channel, "queue", name, "configure")
+        _check_arguments(queue, arguments)
+    check_owner(channel, queue)
+    channel.last_queue = queue.name
+    return queue
 
 
 def _near(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
@@ -80,29 +68,40 @@ def _near(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
     return near if near.needs <= channel.services.catalog.model.format else command
 
 
-async def _make_queue(channel: ChannelState, method: spec.QueueDeclare) -> tuple[Queue, bool]:
-    """Return the queue that is declared, and whether it was made for that."""
-    vhost, name = channel.vhost, without_line_ends(method.queue)
+async def declare_queue(
+    channel: ChannelState,
+    name: str = "",
+    *,
+    durable: bool = False,
+    exclusive: bool = False,
+    auto_delete: bool = False,
+    arguments: Mapping[str, Value] = NO_ARGUMENTS,
+) -> tuple[Queue, bool]:
+    """Create a queue, or check that the existing one has the same properties.
+
+    Returns the queue, and whether it is new. If `name` is empty, the broker chooses one.
+    """
+    vhost, name = channel.vhost, without_line_ends(name)
     if name.startswith(RESERVED):
         raise errors.access_refused(f"queue name '{name}' contains reserved prefix 'amq.*'")
     current = await still_there(channel, lambda: queue_named(channel, name))
     known = channel.services.catalog.model.vhost(vhost)
-    table = arguments.with_default_type(
-        method.arguments,
+    table = with_default_type(
+        arguments,
         "" if known is None else known.default_queue_type,
-        durable=method.durable,
-        exclusive=method.exclusive,
-        auto_delete=method.auto_delete,
-        current=None if current is None else arguments.decode_arguments(current.arguments),
+        durable=durable,
+        exclusive=exclusive,
+        auto_delete=auto_delete,
+        current=None if current is None else decode_arguments(current.arguments),
     )
     if current is None:
-        arguments.check_queue(
+        check_queue(
             table,
             name=name,
             vhost=vhost,
-            durable=method.durable,
-            exclusive=method.exclusive,
-            auto_delete=method.auto_delete,
+            durable=durable,
+            exclusive=exclusive,
+            auto_delete=auto_delete,
         )
         if not name:
             name = f"amq.gen-{unique(channel.services.random_bytes(16))}"
@@ -114,40 +113,44 @@ async def _make_queue(channel: ChannelState, method: spec.QueueDeclare) -> tuple
         command = DeclareQueue(
             vhost,
             name,
-            method.durable,
-            method.exclusive,
-            method.auto_delete,
+            durable,
+            exclusive,
+            auto_delete,
             encode_table(table),
             channel.services.directory.node,
             channel.services.directory.boot,
-            channel.connection.session.number if method.exclusive else 0,
+            channel.connection.session.number if exclusive else 0,
         )
         done = await declare(channel, _near(channel, command))
         current = cast("Queue", done.entity)
         if done.outcome == "created":
+            channel.last_queue = name
             return current, True
     else:
         check(channel, "queue", name, "configure")
-    check_owner(channel, current, exclusive=method.exclusive)
-    arguments.check_same(
+    check_owner(channel, current, exclusive=exclusive)
+    check_same(
         "queue",
         name,
         vhost,
-        wanted={"durable": method.durable, "auto_delete": method.auto_delete},
+        wanted={"durable": durable, "auto_delete": auto_delete},
         current={"durable": current.durable, "auto_delete": current.auto_delete},
     )
     _check_arguments(current, table)
+    channel.last_queue = name
     return current, False
 
 
 def _check_arguments(queue: Queue, wanted: Mapping[str, object]) -> None:
-    current = arguments.decode_arguments(queue.arguments)
-    arguments.check_same_arguments("queue", queue.name, queue.vhost, wanted=wanted, current=current)
+    current = decode_arguments(queue.arguments)
+    check_same_arguments("queue", queue.name, queue.vhost, wanted=wanted, current=current)
 
 
-async def delete_queue_named(channel: ChannelState, method: spec.QueueDelete) -> Method | None:
-    """queue.delete."""
-    vhost, name = channel.vhost, without_line_ends(queue_name(channel, method.queue))
+async def delete_queue_named(
+    channel: ChannelState, name: str, *, if_unused: bool = False, if_empty: bool = False
+) -> int:
+    """Delete a queue, if it exists, and return the number of ready messages that it had."""
+    vhost, name = channel.vhost, without_line_ends(queue_name(channel, name))
     check(channel, "queue", name, "configure")
     await catch_up(channel)
     queue = queue_named(channel, name)
@@ -159,13 +162,13 @@ async def delete_queue_named(channel: ChannelState, method: spec.QueueDelete) ->
         except QueueFailed:  # what nobody can serve can be deleted
             counts = None
         if counts is not None:
-            if method.if_unused and counts.consumers:
+            if if_unused and counts.consumers:
                 raise errors.precondition_failed(f"queue '{name}' in vhost '{vhost}' in use")
-            if method.if_empty and counts.ready:
+            if if_empty and counts.ready:
                 raise errors.precondition_failed(f"queue '{name}' in vhost '{vhost}' not empty")
             count = counts.ready
         await delete_queue(channel, queue)
-    return None if method.nowait else spec.QueueDeleteOk(message_count=count)
+    return count
 
 
 async def delete_queue(channel: ChannelState, queue: Queue) -> None:
@@ -178,9 +181,9 @@ async def delete_queue(channel: ChannelState, queue: Queue) -> None:
     channel.connection.exclusive_queues.forget(queue.uid)
 
 
-async def purge_queue(channel: ChannelState, method: spec.QueuePurge) -> Method | None:
-    """queue.purge."""
-    name = queue_name(channel, method.queue)
+async def purge_queue(channel: ChannelState, name: str) -> int:
+    """Delete a queue's ready messages, and return their number."""
+    name = queue_name(channel, name)
     check(channel, "queue", name, "read")
     queue = await find(channel, lambda: queue_named(channel, name), no_queue(channel, name))
     check_owner(channel, queue)
@@ -189,4 +192,4 @@ async def purge_queue(channel: ChannelState, method: spec.QueuePurge) -> Method 
     count = await ask(channel, queue, Purge())
     if count is None:
         raise no_queue(channel, name)
-    return None if method.nowait else spec.QueuePurgeOk(message_count=count)
+    return count

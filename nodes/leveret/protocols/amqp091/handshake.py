@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -18,19 +17,38 @@ import trio
 
 from leveret.amqp import ConnectionFailed, Method, MethodReceived, ServerConnection, errors, spec
 from leveret.amqp.events import Event
-from leveret.amqp.fields import Value, decode_table
+from leveret.amqp.fields import Value
 from leveret.amqp.states import ConnectionState
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
+from leveret.broker.connections.beginning import (
+    CHUNK_BYTES,
+    Beginning,
+    HandshakeFailed,
+    credentials,
+)
+from leveret.broker.connections.sockets import GONE
 from leveret.catalog.model import User
-
-from .beginning import CHUNK_BYTES, Beginning, HandshakeFailed
-from .sockets import GONE
 
 log = logging.getLogger(__name__)
 
 CLOSE_OK_WITHIN_S: Final = 3.0
 """How long a refused client may take to answer the close; so long RabbitMQ keeps its socket."""
+
+CAPABILITIES: Final[dict[str, Value]] = {
+    "publisher_confirms": True,
+    "exchange_exchange_bindings": True,
+    "basic.nack": True,
+    "consumer_cancel_notify": True,
+    "connection.blocked": True,
+    "consumer_priorities": True,
+    "authentication_failure_close": True,
+    "per_consumer_qos": True,
+    "direct_reply_to": True,
+    # Ours: see docs/reference/amqp.md.
+    "publisher_deduplication": True,
+    "confirmed_acks": True,
+}
 
 M = TypeVar("M", bound="Method")
 
@@ -87,6 +105,7 @@ class Handshake(Beginning[ServerConnection]):
             mechanism=start_ok.mechanism,
             channel_max=tune_ok.channel_max,
             frame_max=tune_ok.frame_max,
+            protocol="AMQP 0-9-1",
         )
         return session, list(self._events)
 
@@ -99,7 +118,7 @@ class Handshake(Beginning[ServerConnection]):
             spec.ConnectionStart(
                 version_major=0,
                 version_minor=9,
-                server_properties=self._greeting.properties,
+                server_properties={"capabilities": CAPABILITIES, **self._greeting.properties},
                 mechanisms=" ".join(self._offered("EXTERNAL", "AMQPLAIN", "PLAIN")).encode(),
                 locales=b"en_US",
             )
@@ -197,33 +216,3 @@ def _name_of(start_ok: spec.ConnectionStartOk) -> str:
         return credentials(start_ok.mechanism, start_ok.response)[0]
     except LoginRefused:
         return ""
-
-
-def credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:
-    """Return name and password.
-
-    Raises:
-        LoginRefused: the mechanism is not offered, or the response is malformed.
-    """
-    if mechanism == "PLAIN":
-        parts = response.split(b"\0")
-        if len(parts) == 3 and not parts[0]:
-            return parts[1].decode("utf-8", "surrogateescape"), parts[2]
-    elif mechanism == "AMQPLAIN":
-        try:
-            table: Mapping[str, Value] = decode_table(
-                len(response).to_bytes(4, "big") + response, 0
-            )[0]
-        except errors.AmqpError:
-            table = {}
-        match table:
-            case {"LOGIN": str(name), "PASSWORD": str(password)}:
-                return name, password.encode("utf-8", "surrogateescape")
-    else:
-        message = (
-            f"the client asked for the login mechanism {mechanism!r}, which this node does not "
-            "offer"
-        )
-        raise LoginRefused(message)
-    message = f"the client sent malformed login data for the mechanism {mechanism}"
-    raise LoginRefused(message)

@@ -68,8 +68,7 @@ async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Meth
         key = unacked.uid, unacked.sequence
         digits += "1" if unacked.consumer.stream is not None or key in left else "0"
         left.discard(key)  # one channel may have got a message twice
-    answer = spec.QueueDeclareOk(queue=digits, message_count=0, consumer_count=0)
-    return None if method.nowait else answer
+    return spec.QueueDeclareOk(queue=digits, message_count=0, consumer_count=0)
 
 
 def _tags_of(method: spec.QueueDeclare) -> list[int]:

@@ -9,9 +9,9 @@ from leveret.broker.clients.flow import IN_FLIGHT_BYTES_MAX
 from leveret.broker.connections.messages import HungUp
 from leveret.catalog.commands import DeclareExchange, DeleteExchange
 from leveret.catalog.model import EMPTY_TABLE
-from tests.broker.channels.test_channel import tags
 from tests.broker.connections.test_connection import CHANNEL_CLOSE, counts, declared
 from tests.broker.node_lab import HEADER, Client, Lab, lab
+from tests.protocols.amqp091.test_channel import tags
 
 
 async def transactional(node: Lab) -> Client:

@@ -1,0 +1,315 @@
+"""Maps the methods on an AMQP 0-9-1 channel to the broker's calls, and writes the replies."""
+
+from __future__ import annotations
+
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, ClassVar, Final, Protocol
+
+from leveret.amqp import errors, spec
+from leveret.amqp.delivery import encode_get_ok
+from leveret.amqp.events import Ack, Publish
+from leveret.amqp.method import Method
+from leveret.broker.channels.channel import Channel, Reply
+from leveret.broker.channels.confirms import Confirms
+from leveret.broker.channels.operations import asking, bindings, consumers, exchanges, queues
+from leveret.broker.channels.operations.naming import no_queue
+from leveret.broker.channels.seams import Connection
+from leveret.broker.replies import REPLY_QUEUE
+
+from . import confirmed_acks, direct_reply
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+DECLARE_ATTEMPTS_MAX: Final = 3
+"""How often queue.declare creates a queue that others keep deleting, before it fails with 404."""
+
+_METHOD_OF_EVENT: Final[dict[type, type[Method]]] = {Publish: spec.BasicPublish, Ack: spec.BasicAck}
+_header_of, _body_of = attrgetter("header"), attrgetter("body")
+
+
+class _MethodWriter(Connection, Protocol):
+    def write(self, channel: int, method: Method) -> None:
+        """Add a method to the output."""
+
+
+class Amqp091Channel(Channel):
+    """A channel that takes its requests as AMQP 0-9-1 methods."""
+
+    connection: _MethodWriter
+    _request_type: type
+    """The class of the request that started last. Any error is about this request."""
+
+    def receive(self, request: Publish | Ack | Method) -> None:
+        """Handle a request, or add it to the backlog if an operation is running.
+
+        Raises:
+            AmqpError: the request is refused at once. The caller passes the error to `fail`.
+        """
+        if self._is_busy:
+            body = request.body if type(request) is Publish else None
+            self._defer(partial(self.receive, request), body)
+            return
+        self._request_type = type(request)
+        if type(request) is Publish:
+            if request.immediate:
+                raise errors.not_implemented("immediate=true")
+            self.publish(request.route, request.header, request.body, mandatory=request.mandatory)
+        elif type(request) is Ack:
+            self.settling.take(request.delivery_tag, "ack", multiple=request.multiple)
+        elif isinstance(request, Method):
+            self.publishing.send_run()
+            self._handle(request)
+
+    def takes_alike(self, events: list[Publish]) -> bool:
+        """Take publishes with the same route and flags as the last one; False if none is taken."""
+        first = events[0]
+        if self._is_busy or first.immediate:
+            return False
+        headers, bodies = list(map(_header_of, events)), list(map(_body_of, events))
+        return self.publishing.extend_run(first.route, headers, bodies, mandatory=first.mandatory)
+
+    def _report_error(self, error: errors.AmqpError) -> None:
+        cause = _METHOD_OF_EVENT.get(self._request_type, self._request_type)
+        super()._report_error(with_cause(error, cause))
+
+    # Methods that take effect at once
+
+    def _handle(self, method: Method) -> None:
+        match method:
+            case spec.BasicPublish():  # of a large message, whose body is to come
+                self.connection.rights.publish_actor(method.exchange, method.routing_key)
+            case spec.BasicNack() | spec.BasicReject():
+                self.settling.take(
+                    method.delivery_tag,
+                    "requeue" if method.requeue else "reject",
+                    multiple=isinstance(method, spec.BasicNack) and method.multiple,
+                )
+            case spec.BasicQos():
+                if method.prefetch_size:
+                    raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")
+                if not method.is_global:
+                    self.prefetch = method.prefetch_count
+                self.settling.limit(method.prefetch_count if method.is_global else 0)
+                self._reply(spec.BasicQosOk())
+            case spec.ConfirmSelect():
+                if self.transaction.is_selected:
+                    raise errors.precondition_failed("cannot switch from tx to confirm mode")
+                if self.publishing.confirms is None:
+                    self.publishing.confirms = Confirms()
+                if not method.nowait:
+                    self._reply(spec.ConfirmSelectOk())
+            case spec.BasicRecover() | spec.BasicRecoverAsync():
+                if not method.requeue:
+                    raise errors.not_implemented("requeue=false")
+                self.settling.recover()
+                if isinstance(method, spec.BasicRecover):
+                    self._reply(spec.BasicRecoverOk())
+            case spec.ChannelFlow():
+                if not method.active:
+                    raise errors.not_implemented("active=false")
+                self._reply(spec.ChannelFlowOk(active=True))
+            case spec.AccessRequest():
+                self._reply(spec.AccessRequestOk(ticket=1))
+            case spec.TxSelect():
+                if self.publishing.confirms is not None:
+                    raise errors.precondition_failed("cannot switch from confirm to tx mode")
+                self.transaction.is_selected = True
+                self._reply(spec.TxSelectOk())
+            case spec.TxRollback():
+                self.transaction.check()
+                self.settling.roll_back()
+                self._forget_transaction()
+                self._reply(spec.TxRollbackOk())
+            case _ if type(method) in self._operations:
+                if isinstance(method, spec.QueueDeclare):
+                    self.services.counters.queues_declared += 1
+                self.settling.settle_now()
+                self._operate(self._execute(method))
+            case _:
+                raise errors.not_implemented(method.NAME)
+
+    def _reply(self, reply: Method) -> None:
+        """Write a reply, after the confirms of all earlier messages."""
+
+        async def later() -> Reply:
+            return partial(self._write, reply)
+
+        if self.publishing.owes:
+            self._operate(later())
+        else:
+            self.publishing.answer()
+            self._write(reply)
+
+    def _write(self, method: Method) -> None:
+        self.connection.write(self.number, method)
+
+    # Methods that have to wait
+
+    async def _execute(self, method: Method) -> Reply | None:
+        reply = await self._operations[type(method)](self, method)
+        if reply is None or getattr(method, "nowait", False):
+            return None
+        return partial(self._write, reply) if isinstance(reply, Method) else reply
+
+    async def _declare_exchange(self, method: spec.ExchangeDeclare) -> Method:
+        if method.passive:
+            await exchanges.declare_exchange_passively(self, method.exchange)
+        else:
+            await exchanges.declare_exchange(
+                self,
+                method.exchange,
+                type=method.type,
+                durable=method.durable,
+                auto_delete=method.auto_delete,
+                internal=method.internal,
+                arguments=method.arguments,
+            )
+        return spec.ExchangeDeclareOk()
+
+    async def _delete_exchange(self, method: spec.ExchangeDelete) -> Method:
+        await exchanges.delete_exchange(self, method.exchange, if_unused=method.if_unused)
+        return spec.ExchangeDeleteOk()
+
+    async def _bind_exchange(self, method: spec.ExchangeBind | spec.ExchangeUnbind) -> Method:
+        unbind = isinstance(method, spec.ExchangeUnbind)
+        binding = method.destination, method.source, method.routing_key, method.arguments
+        await bindings.bind_exchange(self, *binding, unbind=unbind)
+        return spec.ExchangeUnbindOk() if unbind else spec.ExchangeBindOk()
+
+    async def _bind_queue(self, method: spec.QueueBind | spec.QueueUnbind) -> Method:
+        unbind = isinstance(method, spec.QueueUnbind)
+        binding = method.queue, method.exchange, method.routing_key, method.arguments
+        await bindings.bind_queue(self, *binding, unbind=unbind)
+        return spec.QueueUnbindOk() if unbind else spec.QueueBindOk()
+
+    async def _declare_queue(self, method: spec.QueueDeclare) -> Method | None:
+        if method.queue == confirmed_acks.ACK_QUEUE:
+            return await confirmed_acks.confirm_acks(self, method)
+        if method.queue.startswith(REPLY_QUEUE):
+            return await direct_reply.declare(self, method)
+        for _ in range(DECLARE_ATTEMPTS_MAX):
+            if method.passive:
+                queue = await queues.declare_queue_passively(self, method.queue, method.arguments)
+                is_new = False
+            else:
+                queue, is_new = await queues.declare_queue(
+                    self,
+                    method.queue,
+                    durable=method.durable,
+                    exclusive=method.exclusive,
+                    auto_delete=method.auto_delete,
+                    arguments=method.arguments,
+                )
+            if is_new or method.nowait:
+                # Counting would start actors here and on the leader, which idle queues don't need.
+                return spec.QueueDeclareOk(queue=queue.name, message_count=0, consumer_count=0)
+            counts = await asking.fill(self, queue)
+            if counts is not None:
+                return spec.QueueDeclareOk(
+                    queue=queue.name, message_count=counts.ready, consumer_count=counts.consumers
+                )
+            if method.passive or self.is_closed:
+                break
+            # The queue was deleted meanwhile, usually because its node was lost. Create it again.
+        raise no_queue(self, queue.name)
+
+    async def _delete_queue(self, method: spec.QueueDelete) -> Method:
+        count = await queues.delete_queue_named(
+            self, method.queue, if_unused=method.if_unused, if_empty=method.if_empty
+        )
+        return spec.QueueDeleteOk(message_count=count)
+
+    async def _purge_queue(self, method: spec.QueuePurge) -> Method:
+        return spec.QueuePurgeOk(message_count=await queues.purge_queue(self, method.queue))
+
+    async def _consume(self, method: spec.BasicConsume) -> Reply | None:
+        if (method.queue or self.last_queue) == REPLY_QUEUE:
+            reply = await direct_reply.consume(self, method)
+            if reply is not None and not method.nowait:
+                self.publishing.answer()
+                self._write(reply)
+            return None
+        tag = await consumers.consume(
+            self,
+            method.queue,
+            method.consumer_tag,
+            no_ack=method.no_ack,
+            exclusive=method.exclusive,
+            arguments=method.arguments,
+        )
+        if method.nowait:
+            self.consuming.ready(tag)
+        return partial(self._write_consume_ok, tag)
+
+    def _write_consume_ok(self, tag: str) -> None:
+        self._write(spec.BasicConsumeOk(consumer_tag=tag))
+        self.consuming.ready(tag)
+
+    async def _cancel(self, method: spec.BasicCancel) -> Reply:
+        tag, replies = method.consumer_tag, self.consuming.replies
+        if replies is not None and replies.tag == tag:
+            self.consuming.forget_replies()
+        elif method.nowait:
+            await consumers.cancel(self, tag)
+        else:
+            await consumers.stop_deliveries(self, tag)
+        return partial(self._write_cancel_ok, tag)
+
+    def _write_cancel_ok(self, tag: str) -> None:
+        self.consuming.forget(tag)
+        if tag in self._untold_cancels:
+            self._untold_cancels.remove(tag)
+        self._write(spec.BasicCancelOk(consumer_tag=tag))
+
+    async def _get(self, method: spec.BasicGet) -> Method | None:
+        found = await consumers.get(self, method.queue, no_ack=method.no_ack)
+        if found is None:
+            return spec.BasicGetEmpty()
+        tag, got = found
+        self.publishing.answer()
+        self.connection.out.append(
+            encode_get_ok(
+                self.number,
+                tag,
+                got.record,
+                redelivered=got.redelivered,
+                message_count=got.ready,
+                frame_max=self.connection.frame_max,
+            )
+        )
+        return None
+
+    async def _commit(self, _: spec.TxCommit) -> Method:
+        """Publish and then settle what the transaction holds.
+
+        Nothing is settled before all publishes are stored. So a client that forwards messages in
+        transactions loses none: if a publish is refused, the original is delivered again.
+        """
+        self.publishing.commit()
+        await self.publishing.all_taken()
+        if not self.is_closed:
+            self.settling.commit()
+        return spec.TxCommitOk()
+
+    _operations: ClassVar[dict[type[Method], Callable[..., Awaitable[Method | Reply | None]]]] = {
+        spec.ExchangeDeclare: _declare_exchange,
+        spec.ExchangeDelete: _delete_exchange,
+        spec.ExchangeBind: _bind_exchange,
+        spec.ExchangeUnbind: _bind_exchange,
+        spec.QueueDeclare: _declare_queue,
+        spec.QueueBind: _bind_queue,
+        spec.QueueUnbind: _bind_queue,
+        spec.QueueDelete: _delete_queue,
+        spec.QueuePurge: _purge_queue,
+        spec.BasicConsume: _consume,
+        spec.BasicCancel: _cancel,
+        spec.BasicGet: _get,
+        spec.TxCommit: _commit,
+    }
+
+
+def with_cause(error: errors.AmqpError, method: type[Method]) -> errors.AmqpError:
+    """Return `error` with `method` as its cause, unless it already names one."""
+    return error if error.class_id else error.caused_by(method.CLASS_ID, method.METHOD_ID)

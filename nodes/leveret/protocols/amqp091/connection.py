@@ -1,0 +1,225 @@
+"""The actor of an AMQP 0-9-1 connection: opens and closes channels, and encodes all output."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, cast
+
+import trio
+
+from leveret.actors import tell
+from leveret.amqp import ServerConnection, errors, spec
+from leveret.amqp.delivery import DeliverEncoder, encode_ack, encode_return
+from leveret.amqp.events import Ack, ChannelFailed, ConnectionFailed, Event, MethodReceived, Publish
+from leveret.amqp.frames import HEARTBEAT
+from leveret.amqp.method import Method
+from leveret.amqp.states import ConnectionState
+from leveret.broker.channels.confirms import Confirm
+from leveret.broker.connections.connection import CLOSE_WITHIN_S, ConnectionActor
+from leveret.broker.connections.dialect import Dialect
+from leveret.broker.connections.messages import Call
+from leveret.broker.publishing.numbering import parse_numbering
+
+from .channel import Amqp091Channel, with_cause
+from .handshake import Handshake
+
+_destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
+
+
+class Amqp091Connection(ConnectionActor[Amqp091Channel]):
+    """Serves one client that speaks AMQP 0-9-1."""
+
+    heartbeat_frame = HEARTBEAT
+    _protocol: ServerConnection
+
+    # Input
+
+    def on_event(self, event: Event) -> None:
+        """Handle one event from the frame parser."""
+        request: Publish | Ack | Method
+        match event:
+            case Publish() | Ack():
+                request = event
+            case MethodReceived(channel=0):
+                self._connection_method(event.method)
+                return
+            case MethodReceived(method=spec.ChannelOpen() as method):
+                self._open(event.channel, method)
+                return
+            case MethodReceived(method=spec.ChannelClose()):
+                self._close_channel(event.channel)
+                return
+            case MethodReceived() if not isinstance(event.method, spec.ChannelCloseOk):
+                request = event.method
+            case ChannelFailed():
+                self._write_failure(event.channel, event.error, event.reply)
+                return
+            case ConnectionFailed():
+                self._write_failure(0, event.error, event.reply)
+                return
+            case _:
+                return
+        channel = self._channels.get(event.channel)
+        if channel is not None and not self._is_over:
+            self._touched[event.channel] = channel
+            try:
+                channel.receive(request)
+            except errors.AmqpError as error:
+                channel.fail(error)
+
+    def on_events(self, events: list[Event]) -> None:
+        """Handle many events. Consecutive publishes with the same route are handled together."""
+        for kind, of_kind in groupby(events, type):
+            if kind is not Publish:
+                for event in of_kind:
+                    self.on_event(event)
+                continue
+            for _, alike in groupby(cast("Iterable[Publish]", of_kind), _destination_of):
+                first, *others = alike
+                self.on_event(first)
+                channel = self._channels.get(first.channel) if others else None
+                if channel is None or not channel.takes_alike(others):
+                    for event in others:
+                        self.on_event(event)
+
+    def _connection_method(self, method: Method) -> None:
+        match method:
+            case spec.ConnectionClose():
+                for channel in self._channels.values():
+                    channel.flush()
+                self.beside(self._close_when_idle())
+            case spec.ConnectionCloseOk():
+                self._end()
+            case spec.ConnectionUpdateSecret():
+                self.write(0, spec.ConnectionUpdateSecretOk())
+
+    def _open(self, number: int, method: spec.ChannelOpen) -> None:
+        try:
+            self._open_channel(Amqp091Channel, number, parse_numbering(method.out_of_band))
+        except errors.AmqpError as error:
+            self._fail(with_cause(error, spec.ChannelOpen))
+        else:
+            self.write(number, spec.ChannelOpenOk())
+
+    # Output
+
+    def write(self, channel: int, method: Method) -> None:
+        """Add a method to the output."""
+        self._heard_by.add(channel)
+        self.out.append(self._protocol.send_method(channel, method))
+
+    def encoder_of(self, channel: int, tag: str) -> DeliverEncoder:
+        """Return the encoder of a consumer's basic.deliver frames."""
+        return DeliverEncoder(channel, tag)
+
+    def on_confirm(self, channel: int, confirm: Confirm) -> None:
+        """Write basic.ack or basic.nack, preceded by basic.return if the message is returned."""
+        if confirm.returned is not None:
+            self.on_return(channel, confirm.returned)
+        if confirm.refused:
+            self.write(channel, spec.BasicNack(delivery_tag=confirm.tag, multiple=confirm.multiple))
+        else:
+            self._heard_by.add(channel)
+            self.out.append(encode_ack(channel, confirm.tag, confirm.multiple))
+
+    def on_return(self, channel: int, record: bytes) -> None:
+        """Write basic.return."""
+        self._heard_by.add(channel)
+        self.out.append(encode_return(channel, 312, "NO_ROUTE", record, frame_max=self.frame_max))
+
+    def on_cancel(self, channel: int, tag: str) -> None:
+        """Write basic.cancel, if the client supports it."""
+        if self.session.can_cancel:
+            self.write(channel, spec.BasicCancel(consumer_tag=tag, nowait=True))
+
+    def on_blocked(self, reason: str | None) -> None:
+        """Write connection.blocked or connection.unblocked."""
+        if reason is None:
+            self.write(0, spec.ConnectionUnblocked())
+        else:
+            self.write(0, spec.ConnectionBlocked(reason=reason))
+
+    # Closing
+
+    @property
+    def _is_running(self) -> bool:
+        # The parser sees a client's connection.close before this actor does.
+        return self._protocol.state is ConnectionState.RUNNING and not self._is_over
+
+    def on_channel_error(self, channel: int, error: errors.AmqpError) -> None:
+        """Close the channel or the connection, depending on the error's reply code."""
+        if error.scope == "connection":
+            self._fail(error)
+            return
+        self._channels[channel].publishing.write_confirms()
+        self._write_failure(channel, error, self._encode_close(spec.ChannelClose, channel, error))
+
+    def on_connection_error(self, error: errors.AmqpError) -> None:
+        """Write connection.close."""
+        self._write_failure(0, error, self._encode_close(spec.ConnectionClose, 0, error))
+
+    def _encode_close(
+        self,
+        kind: type[spec.ChannelClose | spec.ConnectionClose],
+        channel: int,
+        error: errors.AmqpError,
+    ) -> bytes:
+        close = kind(
+            reply_code=error.reply_code,
+            reply_text=error.reply_text,
+            class_id=error.class_id,
+            method_id=error.method_id,
+        )
+        return self._protocol.send_method(channel, close)
+
+    def _write_failure(self, channel: int, error: Exception, close_frame: bytes) -> None:
+        """Close a channel because of `error`. Channel 0 stands for the connection."""
+        self._log_failure(error, channel)
+        self._heard_by.add(channel)
+        self.out.append(close_frame)
+        if channel:
+            self._drop_channel(channel)
+        else:
+            self._close_after_reply()
+
+    def _close_channel(self, number: int) -> None:
+        channel = self._channels.get(number)
+        if channel is None:  # our own channel.close crossed the client's
+            self.write(number, spec.ChannelCloseOk())
+        else:
+            channel.flush()
+            self.beside(self._close_channel_when_idle(channel))
+
+    async def _close_channel_when_idle(self, channel: Amqp091Channel) -> None:
+        with trio.move_on_after(CLOSE_WITHIN_S):
+            await channel.idle()
+        tell(self.ref, Call(partial(self._confirm_channel_close, channel)))
+
+    def _confirm_channel_close(self, channel: Amqp091Channel) -> None:
+        if self._channels.get(channel.number) is channel:
+            channel.publishing.write_confirms()
+            self._drop_channel(channel.number)
+            self.write(channel.number, spec.ChannelCloseOk())
+
+    async def _close_when_idle(self) -> None:
+        await self._finish_requests()
+        tell(self.ref, Call(self._confirm_close))
+
+    def _confirm_close(self) -> None:
+        for channel in self._channels.values():
+            channel.publishing.write_confirms()
+        self._release()
+        self.write(0, spec.ConnectionCloseOk())
+        # If both sides have sent connection.close, the client's close-ok is still to come.
+        self._hangs_up_after_send = self._protocol.state is ConnectionState.CLOSED
+
+
+AMQP: Final = Dialect(
+    "{0,9,1}",
+    lambda size_max: ServerConnection(message_size_max=size_max),
+    Handshake,
+    Amqp091Connection,
+)
