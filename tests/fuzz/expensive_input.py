@@ -12,7 +12,7 @@ import gzip
 import json
 import struct
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 from random import Random
 from typing import NamedTuple
 from urllib.parse import quote
@@ -510,8 +510,11 @@ def protocol_attacks(seed: int) -> Iterator[Attack]:
 # HTTP
 
 _IN_PATH = {"vhost": "fuzz", "queue": "q", "exchange": "amq.topic", "source": "amq.topic"}
-_IN_PATH |= {"kind": "q", "destination": "q", "component": "processor"}
+_IN_PATH |= {"kind": "q", "destination": "q", "component": "processor", "unit": "days"}
 _LIST_OPTIONS = ("columns", "sort", "name", "page", "page_size", "offset", "count")
+_NUMBER_OPTIONS = ("page", "offset", "count", "msg_rates_age", "lengths_age")
+_HUGE_NUMBERS = ("9" * 30, "9" * 4_400)
+"""Too large for MessagePack, and too long for `int`."""
 
 
 def _ordinary(annotation: object) -> object:
@@ -534,13 +537,15 @@ def route_attack(route: Route, seed: int) -> Attack:
         values = {name: _IN_PATH.get(name, "x") for name in names} | given
         return pattern.format_map({name: quote(one, safe="") for name, one in values.items()})
 
-    steps: list[Send | Http] = [
-        Http(method, path(**{name: rng.choice(_texts(5_000))})) for name in names
-    ]
     others = {name: one for name, one in route.parameters.items() if name not in names}
     needed = {
         name: _ordinary(one.annotation) for name, one in others.items() if one.default is one.empty
     }
+    steps: list[Send | Http] = [
+        Http(method, path(**{name: text}), json.dumps(needed).encode())
+        for name in names
+        for text in (rng.choice(_texts(5_000)), *_HUGE_NUMBERS)
+    ]
     if method in {"PUT", "POST"}:
         for name, one in others.items():
             values = {
@@ -561,8 +566,13 @@ def route_attack(route: Route, seed: int) -> Attack:
         steps.append(Http(method, path(), b'{"a":[' + b"{}," * 300_000 + b"1]}"))
         steps.append(Http(method, path(), b"[" * 20_000))
     else:
-        for name in [*others, "columns", *rng.sample(_LIST_OPTIONS, 2)]:
-            query = {"use_regex": "true", **needed, name: rng.choice(_texts(5_000))}
+        texts = [
+            (name, rng.choice(_texts(5_000)))
+            for name in [*others, "columns", *rng.sample(_LIST_OPTIONS, 2)]
+        ]
+        queries = [{name: text} for name, text in [*texts, *product(others, _HUGE_NUMBERS)]]
+        for given in [*queries, *(dict.fromkeys(_NUMBER_OPTIONS, one) for one in _HUGE_NUMBERS)]:
+            query = {"use_regex": "true", **needed, **given}
             pairs = "&".join(f"{key}={quote(str(value))}" for key, value in query.items())
             steps.append(Http(method, f"{path()}?{pairs}"))
     return Attack(route.places[0], steps)

@@ -16,6 +16,7 @@ from leveret.management.http.paging import Rows, Shown
 from leveret.management.http.request import Call, answer_json, bad_request
 from leveret.management.http.routing import route
 from leveret.management.operations.cluster.node import AlarmSeen, alarms, health
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.rights import check_tag
 
 from .amqp import channel
@@ -142,7 +143,7 @@ async def check_quorum(call: Call) -> object:
 @route(f"{CHECKS}/port-listener/{{port}}")
 async def check_port(call: Call, port: str) -> object:
     """Check that the node listens on a port."""
-    if not port.isdecimal() or len(port) > 20:  # int() refuses thousands of digits
+    if not is_whole_number(port):
         raise bad_request(f"{port[:40]!r} is not a port number")
     addresses = addresses_of(await call.ask(health))
     ports = [int(address.rpartition(":")[2]) for _, address in addresses]
@@ -167,7 +168,7 @@ async def check_protocols(call: Call, protocols: str) -> object:
 async def check_certificate(call: Call, within: str, unit: str) -> object:
     """Check that the node's TLS certificate won't expire within a period such as `1/months`."""
     days = DAYS.get(unit.lower())
-    if days is None or not within.isdecimal():
+    if days is None or not is_whole_number(within):
         raise bad_request(
             "the URL must end with a time span in the form /NUMBER/UNIT, such as /3/months. The "
             f"units are: {', '.join(DAYS)}"

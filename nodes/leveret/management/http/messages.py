@@ -17,6 +17,7 @@ from leveret.management.http.paging import Shown
 from leveret.management.http.request import BODY_BYTES_MAX, Call, bad_request
 from leveret.management.http.routing import route
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.queues.actions import Moved, cancel_delayed, move_messages
 from leveret.management.operations.queues.delayed import list_waiting
 from leveret.management.operations.queues.messages import MessageSeen, list_delayed, peek
@@ -122,7 +123,7 @@ async def show_messages(call: Call, vhost: str, queue: str) -> list[MessageSeen]
     for name in ("offset", "count", "body_bytes"):
         text = call.query.get(name)
         if text is not None:
-            if not text.strip().isdecimal():
+            if not is_whole_number(text.strip()):
                 raise bad_request(f"{name} must be a number, not {text!r}")
             numbers[name] = int(text)
     return await call.ask(peek, vhost=vhost, queue=queue, **numbers)
@@ -158,7 +159,7 @@ async def show_delayed(call: Call, vhost: str | None = None) -> Shown:
 @route("DELETE /api/queues/{vhost}/{queue}/delayed/{sequence}")
 async def delete_delayed(call: Call, vhost: str, queue: str, sequence: str) -> None:
     """Delete a delayed message before it is due."""
-    if not sequence.isdecimal():
+    if not is_whole_number(sequence):
         raise bad_request(
             f"the sequence number of a message must be a whole number, not {sequence!r}"
         )

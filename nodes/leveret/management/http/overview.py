@@ -21,6 +21,7 @@ from leveret.management.operations.cluster.leadership import cluster_transfer
 from leveret.management.operations.cluster.overview import PastSeen, history, overview
 from leveret.management.operations.controls import Asker, ControlError, Controls
 from leveret.management.operations.entities import list_exchanges, list_queues
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.queue_pasts import Sample
 from leveret.management.operations.queues.traffic import list_traffic
 from leveret.management.operations.rates import PAST_EVERY_MS, PAST_MAX
@@ -94,7 +95,7 @@ async def show_overview(call: Call) -> Shown:
 @route("POST /api/cluster/groups/{group}/leader")
 async def move_leader(call: Call, group: str, node: str) -> Transferred:
     """Make a node the leader of a Raft group."""
-    if not group.isdecimal():
+    if not is_whole_number(group):
         raise not_found(f"the Raft group must be given as a number, not {group!r}")
     return await call.ask(cluster_transfer, group=int(group), node=node)
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from leveret.management.http.paging import Shown
 from leveret.management.http.request import bad_request
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.rates import PAST_EVERY_MS
 
 DELIVERIES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -73,7 +74,7 @@ def add_past(
     if f"{kind}_age" not in query:
         return
     texts = query[f"{kind}_age"], query.get(f"{kind}_incr", "5")
-    if not all(text.isdecimal() for text in texts):
+    if not all(is_whole_number(text) for text in texts):
         raise bad_request(
             f"the query parameters {kind}_age and {kind}_incr must be whole numbers of seconds"
         )

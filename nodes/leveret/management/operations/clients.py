@@ -22,6 +22,7 @@ from .cluster.naming import find_member
 from .cluster_wide import ask_each
 from .controls import ControlError
 from .long_lists import shaped
+from .numbers import is_whole_number
 from .operation import Terminal, columns_argument, operation, vhost_option
 from .replies import Listed
 from .rights import OwnClients
@@ -328,7 +329,7 @@ async def close_connection(
       leveret ctl close_connection node-1.17 "the till is being repaired"
     """
     name, dot, number = pid.rpartition(".")
-    if not dot or not number.isdecimal():
+    if not dot or not is_whole_number(number):
         raise ControlError(
             "refused",
             f"there is no connection {pid!r}; a connection ID looks like node-1.17",

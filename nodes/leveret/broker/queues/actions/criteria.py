@@ -140,7 +140,7 @@ def _inside(value: object, name: str) -> list[object]:
     """Return what a level of a path leads to. A name in a list stands for each of its objects."""
     if isinstance(value, list):
         if name.isdecimal():
-            return value[int(name) : int(name) + 1]
+            return value[int(name) : int(name) + 1] if len(name) < 20 else []
         return [one[name] for one in value if isinstance(one, dict) and name in one]
     return [value[name]] if isinstance(value, dict) and name in value else []
 

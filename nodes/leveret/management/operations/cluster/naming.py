@@ -6,6 +6,7 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.numbers import is_whole_number
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -24,7 +25,7 @@ def find_member(parts: NodeParts, text: str) -> Node:
     """
     model = parts.catalog.model
     node = model.node_named(text)
-    if node is None and text.isdecimal():
+    if node is None and is_whole_number(text):
         node = model.node(int(text))
     if node is None:
         known = ", ".join(known.name for known in sorted(model.nodes(), key=lambda n: n.id))
