@@ -111,3 +111,13 @@ def test_the_processes_of_a_worker_import_what_its_command_includes(app, monkeyp
 
     with pytest.raises(ModuleNotFoundError, match="no_such_module_here"):
         app.import_modules()
+
+
+def test_a_programs_app_may_have_a_metaclass_of_its_own():
+    class Single(type):
+        pass
+
+    class Farm(App, metaclass=Single):
+        pass
+
+    assert "farm" == Farm("farm", set_as_current=False).main

@@ -43,7 +43,6 @@ from .errors import (
     Unroutable,
     VirtualHostRefused,
 )
-from .former import keep_places
 from .handling import ConsumerStatistics, Retry
 from .message import Message
 from .outgoing import ProducerStatistics
@@ -97,5 +96,3 @@ __all__ = [
     "VirtualHostRefused",
     "connect",
 ]
-
-keep_places()

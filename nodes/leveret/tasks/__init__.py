@@ -16,7 +16,7 @@ A worker is started by `leveret worker -A proj`.
 from typing import Final, NamedTuple
 
 # Not in `__all__`: `import *` would replace a program's own `log`.
-from . import execute, local, log, messaging, registry  # noqa: F401
+from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
 from .canvas import (
     chain,
@@ -29,7 +29,6 @@ from .canvas import (
     xstarmap,
 )
 from .current import current_app, current_task
-from .former import keep_places
 from .ids import new_id as uuid
 from .result import AsyncResult, EagerResult, GroupResult, ResultSet
 from .routing import Broadcast, Exchange, Queue
@@ -102,4 +101,5 @@ __all__ = [
     "xstarmap",
 ]
 
-keep_places()
+# Celery has it in `canvas`, which can't import it without a cycle.
+vars(canvas)["StampingVisitor"] = stamps.StampingVisitor
