@@ -202,6 +202,20 @@ def test_a_leader_gathers_batches_while_entries_are_under_way() -> None:
     assert [True, True, False, False] == [intake.is_worth_an_entry(count) for count in range(4)]
 
 
+@pytest.mark.parametrize("durability", Durability)
+@pytest.mark.parametrize("agreed_format", [3, 4])
+def test_only_written_commands_are_applied_before_their_commit(
+    durability: Durability, agreed_format: int
+) -> None:
+    outbox = Outbox(NodeId(1), 1)
+    for variant in (durability, durability.immediate, durability.deferred):
+        outbox.add(b"command", lambda _: None, variant, agreed_format)
+        outbox.seal()
+
+    is_early = durability.name.startswith("WRITTEN") and agreed_format == 4
+    assert [is_early] * 3 == [batch.is_early for batch in outbox.to_send(0)]
+
+
 def test_a_command_that_is_not_urgent_waits_for_company() -> None:
     outbox = Outbox(ONE, 1)
     outbox.add(b"lazy", lambda _: None, Durability.SYNCED_DEFERRED)

@@ -1,0 +1,75 @@
+"""A simple `delay` takes a fast path, which sends the same messages as the general path."""
+
+import random
+from datetime import UTC, datetime
+from itertools import count
+
+import pytest
+
+from leveret.tasks import App, clock
+from leveret.tasks.calls import planning, producer
+
+SETTINGS = {
+    "task_ignore_result": True,
+    "task_track_called": True,
+    "task_default_priority": 3,
+    "task_default_queue": "other",
+    "task_routes": {"farm.*": "routed"},
+    "task_serializer": "msgpack",
+    "result_backend": "rpc://",
+}
+TASK_OPTIONS = {
+    "ignore_result": True,
+    "track_called": True,
+    "unique": True,
+    "queue": "own",
+    "priority": 5,
+    "time_limit": 30,
+    "serializer": "json",
+}
+
+
+def some(rng, options):
+    return {name: value for name, value in options.items() if rng.random() < 0.4}
+
+
+def calls(seed, monkeypatch):
+    """Call a task with random settings, and return the results, messages and unique keys."""
+    rng, numbers, sent = random.Random(seed), count(), []
+    app = App("farm", set_as_current=False)
+    app.conf.update(some(rng, SETTINGS))
+
+    @app.task(name="farm.add", **some(rng, TASK_OPTIONS))
+    def add(x, y=0):
+        return x + y
+
+    def send(batch, key=None, result=None):
+        sent.append((batch.queues, batch.messages, key))
+        return result
+
+    monkeypatch.setattr(clock, "now", lambda: datetime(2030, 1, 1, tzinfo=UTC))
+    monkeypatch.setattr(planning, "new_id", lambda: f"id-{next(numbers)}")
+    monkeypatch.setattr(producer.unique, "call", lambda _, *arguments: send(*arguments))
+    monkeypatch.setattr(app, "_send", send)
+    monkeypatch.setattr(app, "reply_to", lambda: "replies" if app.has_results else None)
+    results = [
+        add.delay(rng.randrange(9)),
+        add.delay(1, y=rng.random()),
+        app.send_task("farm.add", (2,)),
+        app.send_task("unknown"),
+    ]
+    assert len(results) == len(sent)
+    return [(result.id, result.ignored) for result in results], sent
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_fast_path_sends_what_the_general_path_would(seed, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delattr(producer.Producer, "_batch")
+        fast = calls(seed, patch)
+
+    def general_path(app, task):
+        return producer.whole(app._batch(task, (), None, {}))
+
+    monkeypatch.setattr(producer.Producer, "_plain_batch", general_path)
+    assert calls(seed, monkeypatch) == fast
