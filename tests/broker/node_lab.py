@@ -357,7 +357,8 @@ class Lab:
             user="guest",
             vhost="/",
             heartbeat_s=heartbeat_s,
-            capabilities={"consumer_cancel_notify": True, "connection.blocked": True},
+            can_cancel=True,
+            can_block=True,
             protocol="AMQP 0-9-1",
         )
         self.directory.tallies.enter(session.number, session.user, session.vhost)

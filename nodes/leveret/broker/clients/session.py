@@ -18,7 +18,8 @@ class Session:
         user: str,
         vhost: str,
         heartbeat_s: int,
-        capabilities: Mapping[str, object],
+        can_cancel: bool = False,
+        can_block: bool = False,
         client_name: str = "",
         client_properties: Mapping[str, object] | None = None,
         mechanism: str = "",
@@ -47,8 +48,10 @@ class Session:
         self.since_ms = 0
         """When it was let in, in milliseconds since 1970."""
         self.sent_bytes = 0
-        self.can_cancel = capabilities.get("consumer_cancel_notify") is True
-        self.can_block = capabilities.get("connection.blocked") is True
+        self.can_cancel = can_cancel
+        """The client wants to be told when the broker cancels one of its consumers."""
+        self.can_block = can_block
+        """The client wants to be told when an alarm blocks its publishes."""
 
     def facts_of(self, channel: int) -> dict[str, Value]:
         """Return what events tell of a channel."""

@@ -6,7 +6,9 @@ A log-in is a conversation in fixed order, so a coroutine under one deadline rat
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from collections import deque
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 import trio
 
@@ -18,7 +20,7 @@ from leveret.broker.access import LoginRefused
 from .codec import Codec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
+    from collections.abc import Callable, Coroutine, Iterator, Mapping
 
     from leveret.amqp.fields import Value
     from leveret.broker.access import Access
@@ -79,6 +81,8 @@ class Beginning(Generic[C]):
         """What the client said before this began."""
         self.bytes_max = LOGIN_BYTES_MAX
         """Once the client has sent more, nothing more is read."""
+        self._events: deque[Any] = deque()
+        """Events that are decoded, but not handled yet."""
         self._received_bytes = 0
         self._pacer = Pacer()
         self.has_heard = False
@@ -99,8 +103,14 @@ class Beginning(Generic[C]):
         """
         raise NotImplementedError
 
-    async def _read(self) -> list[Any]:
-        """Return what comes next, which may be nothing whole yet."""
+    async def _peek(self) -> Any:  # noqa: ANN401 - each codec has its own types
+        """Wait for the next event, and return it without removing it from `_events`."""
+        while not self._events:
+            await self._read()
+        return self._events[0]
+
+    async def _read(self) -> None:
+        """Read once from the client, and add the completed events to `_events`."""
         data, self.begun = self.begun or await self._stream.receive(CHUNK_BYTES), b""
         if not data:
             level = logging.INFO if self.has_heard else logging.DEBUG
@@ -111,7 +121,7 @@ class Beginning(Generic[C]):
             )
             raise HandshakeFailed
         self.has_heard = True
-        return await self._decode(data)
+        self._events.extend(await self._decode(data))
 
     async def _decode(self, data: bytes) -> list[Any]:
         """Return the events that `data` completes.
@@ -128,6 +138,38 @@ class Beginning(Generic[C]):
         self._received_bytes += len(data)
         with await self._pacer.admit(len(data) + self._protocol.unfinished_bytes):
             return self._protocol.receive_data(data)
+
+    def _log_refusal(self, reason: object) -> None:
+        extra = {"connection": self._name, "reason": str(reason)}
+        log.warning("refused a client's connection", extra=extra)
+
+    def _log_invalid(self, error: Exception) -> None:
+        log.warning(
+            "closed a client's connection before the login, because the client sent something "
+            "invalid",
+            extra={"connection": self._name, "reason": str(error)},
+        )
+
+    async def _refuse(self, reason: object, reply: bytes) -> NoReturn:
+        """Log `reason`, send `reply`, and raise `HandshakeFailed`."""
+        self._log_refusal(reason)
+        await self._stream.send_all(reply)
+        raise HandshakeFailed
+
+    @contextmanager
+    def _admit(self, number: int, user: str, vhost: str) -> Iterator[None]:
+        """Count the connection against its limits. If the block raises, it is no longer counted.
+
+        Raises:
+            VirtualHostRefused: a limit is reached, or the user may not use the virtual host.
+        """
+        self._tallies.enter(number, user, vhost)
+        try:
+            self._access.check_vhost(user, vhost)
+            yield
+        except BaseException:
+            self._tallies.leave(number)
+            raise
 
     def _offered(self, *mechanisms: str) -> list[str]:
         """Return those of a protocol's mechanisms that this client can use."""
@@ -209,6 +251,14 @@ class Beginning(Generic[C]):
     def _tell(self, user: str, mechanism: str, error: str | None) -> None:
         if self._told is not None:
             self._told(user, mechanism, error)
+
+
+def claimed_name(mechanism: str, response: bytes) -> str:
+    """Return the user name in a SASL response, or "" if it has none or is malformed."""
+    try:
+        return credentials(mechanism, response)[0]
+    except LoginRefused:
+        return ""
 
 
 def credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:

@@ -8,8 +8,6 @@ Spec: AMQP 0-9-1, 2.2.4 and 1.4.2.
 
 from __future__ import annotations
 
-import logging
-from collections import deque
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -25,12 +23,11 @@ from leveret.broker.connections.beginning import (
     CHUNK_BYTES,
     Beginning,
     HandshakeFailed,
+    claimed_name,
     credentials,
 )
 from leveret.broker.connections.sockets import GONE
 from leveret.catalog.model import User
-
-log = logging.getLogger(__name__)
 
 CLOSE_OK_WITHIN_S: Final = 3.0
 """How long a refused client may take to answer the close; so long RabbitMQ keeps its socket."""
@@ -56,11 +53,8 @@ M = TypeVar("M", bound="Method")
 class Handshake(Beginning[ServerConnection]):
     """One connection's way to `connection.open-ok`."""
 
-    _events: deque[Event]
-
     async def run(self, number: int) -> tuple[Session, list[Event]]:
         """Shake hands; see `Beginning.run`."""
-        self._events = deque()
         await self._greet()
         start_ok = await self._expect(spec.ConnectionStartOk)
         user = await self._log_in(start_ok)
@@ -76,30 +70,20 @@ class Handshake(Beginning[ServerConnection]):
         opening = await self._expect(spec.ConnectionOpen)
         vhost = opening.virtual_host
         try:
-            self._tallies.enter(number, user, vhost)
+            with self._admit(number, user, vhost):
+                await self._say(spec.ConnectionOpenOk())
         except VirtualHostRefused as error:
             await self._fail(errors.not_allowed(str(error), opening.CLASS_ID, opening.METHOD_ID))
-        try:
-            try:
-                self._access.check_vhost(user, vhost)
-            except VirtualHostRefused as error:
-                await self._fail(
-                    errors.not_allowed(str(error), opening.CLASS_ID, opening.METHOD_ID)
-                )
-            await self._say(spec.ConnectionOpenOk())
-        except BaseException:
-            self._tallies.leave(number)
-            raise
         properties = start_ok.client_properties
         given = properties.get("connection_name")
-        capabilities = properties.get("capabilities")
         session = Session(
             number=number,
             name=f"{self._name} ({given})" if isinstance(given, str) else self._name,
             user=user,
             vhost=vhost,
             heartbeat_s=tune_ok.heartbeat,
-            capabilities=capabilities if isinstance(capabilities, dict) else {},
+            can_cancel=_capability(start_ok, "consumer_cancel_notify") is True,
+            can_block=_capability(start_ok, "connection.blocked") is True,
             client_name=given if isinstance(given, str) else "",
             client_properties=properties,
             mechanism=start_ok.mechanism,
@@ -111,7 +95,7 @@ class Handshake(Beginning[ServerConnection]):
 
     async def _greet(self) -> None:
         while self._protocol.state is ConnectionState.NEW:
-            self._events.extend(await self._read())
+            await self._read()
         if self._events:
             await self._next()  # can only be a failure
         await self._say(
@@ -127,12 +111,11 @@ class Handshake(Beginning[ServerConnection]):
     async def _log_in(self, start_ok: spec.ConnectionStartOk) -> str:
         with suppress(LoginRefused):
             return await self._log_in_as(
-                _name_of(start_ok),
+                claimed_name(start_ok.mechanism, start_ok.response),
                 start_ok.mechanism,
                 self._find(start_ok.mechanism, start_ok.response),
             )
-        capabilities = start_ok.client_properties.get("capabilities")
-        if isinstance(capabilities, dict) and capabilities.get("authentication_failure_close"):
+        if _capability(start_ok, "authentication_failure_close"):
             refusal = errors.access_refused(
                 "Login was refused using authentication mechanism "
                 f"{start_ok.mechanism}. For details see the broker logfile."
@@ -161,9 +144,7 @@ class Handshake(Beginning[ServerConnection]):
         return await self._check(name, password)
 
     async def _fail(self, error: errors.AmqpError) -> None:
-        log.warning(
-            "refused a client's connection", extra={"connection": self._name, "reason": str(error)}
-        )
+        self._log_refusal(error)
         await self._stream.send_all(self._protocol.fail(error))
         await self._part()
         raise HandshakeFailed
@@ -194,15 +175,10 @@ class Handshake(Beginning[ServerConnection]):
         raise HandshakeFailed
 
     async def _next(self) -> Event:
-        while not self._events:
-            self._events.extend(await self._read())
-        event = self._events.popleft()
+        event: Event = await self._peek()
+        self._events.popleft()
         if isinstance(event, ConnectionFailed):
-            log.warning(
-                "closed a client's connection before the login, because the client sent "
-                "something invalid",
-                extra={"connection": self._name, "reason": str(event.error)},
-            )
+            self._log_invalid(event.error)
             if event.reply:
                 await self._stream.send_all(event.reply)
                 await self._part()
@@ -210,9 +186,6 @@ class Handshake(Beginning[ServerConnection]):
         return event
 
 
-def _name_of(start_ok: spec.ConnectionStartOk) -> str:
-    """Return the name that a refused client gave, if it can be read."""
-    try:
-        return credentials(start_ok.mechanism, start_ok.response)[0]
-    except LoginRefused:
-        return ""
+def _capability(start_ok: spec.ConnectionStartOk, name: str) -> Value:
+    capabilities = start_ok.client_properties.get("capabilities")
+    return capabilities.get(name) if isinstance(capabilities, dict) else None

@@ -5,16 +5,18 @@ Spec: AMQP 1.0, 2.4 and 5.3.
 
 from __future__ import annotations
 
-import logging
-from collections import deque
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import trio
 
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning, HandshakeFailed, credentials
+from leveret.broker.connections.beginning import (
+    Beginning,
+    HandshakeFailed,
+    claimed_name,
+    credentials,
+)
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from .codec import FRAME_MAX, FRAME_MIN, Decoder, Event, Failed, Said, frame_of
@@ -27,8 +29,6 @@ from .values import Array, Symbol
 if TYPE_CHECKING:
     from leveret.amqp.errors import AmqpError
     from leveret.catalog.model import User
-
-log = logging.getLogger(__name__)
 
 VERSION: Final = "4.2.0"
 """The RabbitMQ that clients of AMQP 1.0 find: its own refuse one before 4.0,
@@ -54,11 +54,8 @@ class Codec(OneChannelCodec[Decoder]):
 class Login(Beginning[Codec]):
     """One connection's way to `open`."""
 
-    _events: deque[Event]
-
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is `open`, which is answered."""
-        self._events = deque()
         await self._expect(Heading.SASL, answers=True)
         mechanisms = self._offered("EXTERNAL", "PLAIN", "AMQPLAIN", "ANONYMOUS")
         await self._say(SaslMechanisms(Array(map(Symbol, mechanisms))), is_sasl=True)
@@ -78,10 +75,7 @@ class Login(Beginning[Codec]):
     async def _user(self, init: SaslInit) -> str:
         """Return who the client is."""
         mechanism, response = str(init.mechanism), init.initial_response or b""
-        name = ""
-        if mechanism in {"PLAIN", "AMQPLAIN"}:
-            with suppress(LoginRefused):  # which `_found` raises again, to be told like the others
-                name = credentials(mechanism, response)[0]
+        name = claimed_name(mechanism, response)
         try:
             return await self._log_in_as(name, mechanism, self._found(mechanism, response))
         except LoginRefused:
@@ -121,28 +115,22 @@ class Login(Beginning[Codec]):
                 if isinstance(value, str)
             },
         )
-        refusal: Failure | None = None
         if frame_max < FRAME_MIN:
-            refusal = Failure(INVALID_FIELD, f"max-frame-size is below {FRAME_MIN}")
-        elif 0 < idle_ms < IDLE_MS_MIN:
-            refusal = Failure(INVALID_FIELD, f"idle-time-out is below {IDLE_MS_MIN} ms")
-        else:
-            refusal = self._refusal_of(number, user, vhost)
-        if refusal is not None:
-            reason = {"connection": self._name, "reason": str(refusal)}
-            log.warning("refused a client's connection", extra=reason)
-            # Without a word, as RabbitMQ: clients take an `open` for success, and one that is
-            # followed by `close` for a reason to connect again.
-            await trio.sleep(greeting.refused_login_delay_s)
-            raise HandshakeFailed
-        await self._say(answer)
+            await self._hang_up(Failure(INVALID_FIELD, f"max-frame-size is below {FRAME_MIN}"))
+        if 0 < idle_ms < IDLE_MS_MIN:
+            await self._hang_up(Failure(INVALID_FIELD, f"idle-time-out is below {IDLE_MS_MIN} ms"))
+        try:
+            with self._admit(number, user, vhost):
+                await self._say(answer)
+        except VirtualHostRefused as error:
+            await self._hang_up(Failure(NOT_ALLOWED, str(error)))
         return Session(
             number=number,
             name=self._name,
             user=user,
             vhost=vhost,
             heartbeat_s=greeting.heartbeat_s,
-            capabilities={"connection.blocked": True},
+            can_block=True,
             client_properties={
                 str(name): str(value) for name, value in (opening.properties or {}).items()
             },
@@ -152,18 +140,14 @@ class Login(Beginning[Codec]):
             protocol="AMQP 1-0",
         )
 
-    def _refusal_of(self, number: int, user: str, vhost: str) -> Failure | None:
-        """Count the connection; return why it cannot be."""
-        try:
-            self._tallies.enter(number, user, vhost)
-        except VirtualHostRefused as error:
-            return Failure(NOT_ALLOWED, str(error))
-        try:
-            self._access.check_vhost(user, vhost)
-        except VirtualHostRefused as error:
-            self._tallies.leave(number)
-            return Failure(NOT_ALLOWED, str(error))
-        return None
+    async def _hang_up(self, reason: Failure) -> NoReturn:
+        """Refuse the client without a reply, as RabbitMQ does.
+
+        Clients take `open` for success, and `open` followed by `close` for a reason to reconnect.
+        """
+        self._log_refusal(reason)
+        await trio.sleep(self._greeting.refused_login_delay_s)
+        raise HandshakeFailed
 
     async def _expect(self, heading: Heading, *, answers: bool = False) -> None:
         event = await self._next()
@@ -175,15 +159,10 @@ class Login(Beginning[Codec]):
         await self._stream.send_all(frame_of(0, said, is_sasl=is_sasl))
 
     async def _next(self) -> Event:
-        while not self._events:
-            self._events.extend(await self._read())
-        event = self._events.popleft()
+        event: Event = await self._peek()
+        self._events.popleft()
         if isinstance(event, Failed):
-            log.warning(
-                "closed a client's connection before the login, because the client sent "
-                "something invalid",
-                extra={"connection": self._name, "reason": str(event.error)},
-            )
+            self._log_invalid(event.error)
             # What we speak, whatever the client wanted.
             await self._stream.send_all(Heading.SASL.value)
             raise HandshakeFailed

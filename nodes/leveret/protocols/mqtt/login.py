@@ -5,13 +5,12 @@ CONNACK is the actor's to write, behind which the session is as it was; only a r
 
 from __future__ import annotations
 
-import logging
 from typing import Any, Final
 
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning, HandshakeFailed
+from leveret.broker.connections.beginning import Beginning
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from .codec import Decoder, Encoder, Failed
@@ -19,8 +18,6 @@ from .fields import Property
 from .packets import V5, Connect
 from .reasons import MqttError, Reason
 from .topics import key_of_topic
-
-log = logging.getLogger(__name__)
 
 CLIENT_ID_OCTETS_MAX: Final = 200
 """It is a part of the names of queues."""
@@ -46,10 +43,7 @@ class Login(Beginning[Codec]):
 
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is CONNECT."""
-        events: list[object] = []
-        while not events:
-            events += await self._read()
-        connect = events[0]
+        connect = await self._peek()
         try:
             if isinstance(connect, Failed):
                 raise connect.error
@@ -62,19 +56,15 @@ class Login(Beginning[Codec]):
                 raise MqttError(Reason.BAD_USER_NAME_OR_PASSWORD, str(error)) from None
             self._enter(number, user, vhost)
         except MqttError as error:
-            log.warning(
-                "refused a client's connection",
-                extra={"connection": self._name, "reason": str(error)},
-            )
-            await self._refuse(error.reason)
-            raise HandshakeFailed from None
+            # If the client's version is unknown, the standard asks for a reply in 3.1.1.
+            encoder = Encoder(self._protocol.decoder.level)
+            await self._refuse(error, encoder.connack(error.reason, is_present=False, found={}))
         session = Session(
             number=number,
             name=f"{self._name} ({connect.client_id})" if connect.client_id else self._name,
             user=user,
             vhost=vhost,
             heartbeat_s=connect.keep_alive_s,
-            capabilities={},
             client_name=connect.client_id,
             client_properties={
                 "product": "MQTT client",
@@ -83,7 +73,7 @@ class Login(Beginning[Codec]):
             mechanism=self.mechanism,
             protocol=f"MQTT {VERSIONS[connect.level]}",
         )
-        return session, events
+        return session, list(self._events)
 
     def _enter(self, number: int, user: str, vhost: str) -> None:
         """Count the connection, if the virtual host takes it."""
@@ -95,11 +85,6 @@ class Login(Beginning[Codec]):
             self._tallies.enter(number, user, vhost)
         except VirtualHostRefused as error:
             raise MqttError(Reason.QUOTA_EXCEEDED, str(error)) from None
-
-    async def _refuse(self, reason: Reason) -> None:
-        # A client whose version is not known is answered in that of 3.1.1, as the standard says.
-        encoder = Encoder(self._protocol.decoder.level)
-        await self._stream.send_all(encoder.connack(reason, is_present=False, found={}))
 
 
 def _split(name: str | None) -> tuple[str, str]:

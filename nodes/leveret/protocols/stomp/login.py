@@ -5,21 +5,18 @@ CONNECTED is the actor's to write; only a refusal is said here.
 
 from __future__ import annotations
 
-import logging
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning, HandshakeFailed
+from leveret.broker.connections.beginning import Beginning
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from .codec import Decoder, Failed, encode_error
 from .frames import VERSIONS, Frame, StompError, error_of, is_number, unreadable
 
 BEAT_MS_MAX: Final = 24 * 60 * 60 * 1000
-
-log = logging.getLogger(__name__)
 
 
 class Codec(OneChannelCodec[Decoder]):
@@ -38,18 +35,15 @@ class Login(Beginning[Codec]):
 
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is CONNECT."""
-        events: list[object] = []
-        while not events:
-            events += await self._read()
-        connect = events[0]
+        connect = await self._peek()
         try:
             if isinstance(connect, Failed):
                 raise connect.error
             assert isinstance(connect, Frame), "the decoder gives nothing else"
             session = await self._enter(number, connect)
         except StompError as error:
-            await self._refuse(error)
-        return session, events
+            await self._refuse(error, encode_error(error, self._protocol.decoder.version))
+        return session, list(self._events)
 
     async def _enter(self, number: int, connect: Frame) -> Session:
         if not self._protocol.decoder.version:
@@ -83,18 +77,10 @@ class Login(Beginning[Codec]):
             user=user,
             vhost=vhost,
             heartbeat_s=heartbeat_s,
-            capabilities={},
             client_properties={"product": "STOMP client"},
             mechanism=self.mechanism,
             protocol=f"STOMP {self._protocol.decoder.version}",
         )
-
-    async def _refuse(self, error: StompError) -> NoReturn:
-        log.warning(
-            "refused a client's connection", extra={"connection": self._name, "reason": str(error)}
-        )
-        await self._stream.send_all(encode_error(error, self._protocol.decoder.version))
-        raise HandshakeFailed
 
 
 def beats_of(connect: Frame) -> tuple[int, int]:

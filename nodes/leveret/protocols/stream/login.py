@@ -5,15 +5,18 @@ The connection's actor answers `Open`; this module only refuses it.
 
 from __future__ import annotations
 
-import logging
-from collections import deque
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
-from leveret.broker.connections.beginning import Beginning, HandshakeFailed, credentials
+from leveret.broker.connections.beginning import (
+    Beginning,
+    HandshakeFailed,
+    claimed_name,
+    credentials,
+)
 from leveret.broker.connections.one_channel import OneChannelCodec
 
 from . import codec, frames
@@ -26,8 +29,6 @@ if TYPE_CHECKING:
     from leveret.catalog.model import User
 
     from .hub import Hub
-
-log = logging.getLogger(__name__)
 
 F = TypeVar("F", bound=frames.Frame)
 
@@ -58,7 +59,6 @@ class Login(Beginning[Codec]):
     def __init__(self, *given: Any, hub: Hub, **named: Any) -> None:  # noqa: ANN401 - Beginning's
         super().__init__(*given, **named)
         self._hub = hub
-        self._events: deque[Any] = deque()
 
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """See `Beginning.run`; the first event is `Open`."""
@@ -85,7 +85,6 @@ class Login(Beginning[Codec]):
             user=user,
             vhost=opening.vhost,
             heartbeat_s=tune.heartbeat_s,
-            capabilities={},
             client_name=name,
             client_properties=peer.properties,
             mechanism=self.mechanism,
@@ -116,10 +115,7 @@ class Login(Beginning[Codec]):
     async def _log_in(self, request: frames.SaslAuthenticate) -> str:
         if request.mechanism in {"EXTERNAL", "ANONYMOUS"}:
             return await self._authenticate(None, None)
-        try:
-            name = credentials(request.mechanism, request.response)[0]
-        except LoginRefused:
-            name = ""
+        name = claimed_name(request.mechanism, request.response)
         return await self._log_in_as(name, request.mechanism, self._check_password(request))
 
     async def _check_password(self, request: frames.SaslAuthenticate) -> User:
@@ -136,8 +132,7 @@ class Login(Beginning[Codec]):
 
     async def _expect(self, kind: type[F]) -> F:
         while True:
-            while not self._events:
-                self._events.extend(await self._read())
+            await self._peek()
             event = self._events.popleft()
             if isinstance(event, kind):
                 return event
@@ -149,10 +144,3 @@ class Login(Beginning[Codec]):
                 await self._refuse(reason, codec.close(event.code, str(event)))
             if not isinstance(event, frames.Heartbeat):
                 await self._refuse(f"expected {kind.__name__}, but got {type(event).__name__}", b"")
-
-    async def _refuse(self, reason: str, answer: bytes) -> NoReturn:
-        log.warning(
-            "refused a client's connection", extra={"connection": self._name, "reason": reason}
-        )
-        await self._stream.send_all(answer)
-        raise HandshakeFailed
