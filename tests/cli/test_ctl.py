@@ -16,6 +16,7 @@ from leveret.cli.ctl.command import LONG, ctl, subjects
 from leveret.cli.figures import bytes_text, duration_text, rate_text
 from leveret.cli.find import find_node
 from leveret.cli.main import cli
+from leveret.management.click_commands import OperationCommand
 from leveret.management.operations.controls import ControlError
 from leveret.management.operations.replies import (
     ClusterStatus,
@@ -375,3 +376,13 @@ def test_the_help_describes_every_verb_by_its_subject() -> None:
         assert f" {title}: {verbs[0].name} " in text
         for verb in verbs:
             assert f" {verb.name} {verb.get_short_help_str(LONG)} " in f"{text} "
+
+
+def test_only_the_listed_commands_belong_to_no_operation() -> None:
+    top = [one for commands in subjects().values() for one in commands]
+    commands = [one for group in top for one in getattr(group, "commands", {"": group}).values()]
+
+    # These work on folders or on the node's process, also while no broker is running.
+    assert {"backup", "restore", "start_app", "stop_app"} == {
+        one.name for one in commands if not isinstance(one, OperationCommand)
+    }

@@ -18,7 +18,8 @@ from leveret.management.operations.clients import (
     ConsumerSeen,
 )
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.entities import BindingSeen, ExchangeSeen, QueueSeen
+from leveret.management.operations.exchanges import BindingSeen, ExchangeSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed
 from leveret.node.visible import visible
 from tests.cli.canned_node import canned_node, recording_node

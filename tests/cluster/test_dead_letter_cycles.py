@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from leveret.cli.ask import ask_once
-from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess

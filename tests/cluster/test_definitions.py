@@ -13,7 +13,7 @@ import pytest
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
 from leveret.management.operations.definitions import Imported
-from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed
 from leveret.node.definitions.files import read_definitions
 from tests.cluster.conftest import Cluster, NodeMaker

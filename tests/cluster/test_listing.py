@@ -15,7 +15,8 @@ from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
 from leveret.management.operations.changes import Outcome
 from leveret.management.operations.clients import ClientSeen, Closed
-from leveret.management.operations.entities import BindingSeen, ExchangeSeen, Purged, QueueSeen
+from leveret.management.operations.exchanges import BindingSeen, ExchangeSeen
+from leveret.management.operations.queues.listing import Purged, QueueSeen
 from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of

@@ -12,8 +12,8 @@ import pytest
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import Failure, NotDone
-from leveret.management.operations.entities import QueueSeen
 from leveret.management.operations.queues.actions import Moved
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster, Opener
 from tests.cluster.test_listing import wait_for

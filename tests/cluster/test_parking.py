@@ -10,7 +10,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.ask import ask_once
-from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.queues.messages import MessageSeen
 from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import NodeMaker, Opener

@@ -9,7 +9,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.ask import ask_once
 from leveret.management.operations.changes import Outcome
-from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed, NodeStatus
 from tests.cluster.conftest import Cluster
 from tests.cluster.test_operating import data_of

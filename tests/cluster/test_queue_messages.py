@@ -9,8 +9,8 @@ import pytest
 
 from leveret.cli.ask import ask_once
 from leveret.cli.exits import NotDone
-from leveret.management.operations.entities import QueueSeen
 from leveret.management.operations.queues.actions import Cancelled, PauseDone
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.queues.messages import MessageSeen
 from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster, Opener

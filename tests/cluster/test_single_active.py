@@ -11,7 +11,7 @@ from pathlib import Path
 import pika
 
 from leveret.cli.ask import ask_once
-from leveret.management.operations.entities import QueueSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed
 from tests.cluster.conftest import Cluster, Opener
 from tests.support.nodes import LeveretProcess

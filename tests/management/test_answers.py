@@ -10,8 +10,8 @@ import trio
 
 from leveret.client import connect
 from leveret.management.http import paging
-from leveret.management.operations import entities
 from leveret.management.operations.admin import Admin
+from leveret.management.operations.queues import listing
 from tests.support.http_api import managed
 
 
@@ -38,7 +38,7 @@ async def test_a_long_list_is_written_in_parts_and_says_the_same(
 
 
 async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, monkeypatch) -> None:
-    described, real = [], entities._queue_seen
+    described, real = [], listing._queue_seen
 
     def seen(*arguments):
         described.append(1)
@@ -50,7 +50,7 @@ async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, m
                 await channel.declare_queue(f"q{number}")
                 for _ in range(number % 4):
                     await channel.publish(b"", f"q{number}")
-        monkeypatch.setattr(entities, "_queue_seen", seen)
+        monkeypatch.setattr(listing, "_queue_seen", seen)
         most = {"page": "1", "page_size": "3", "sort": "messages", "sort_reverse": "true"}
         page = await here.api.get("/api/queues", **most)
 

@@ -7,10 +7,9 @@ from typing import cast
 import trio
 
 from leveret.client import connect
-from leveret.management.http.overview import History
-from leveret.management.http.request import Call
-from leveret.management.operations.cluster.overview import PastSeen
 from leveret.management.operations.controls import Controls
+from leveret.management.operations.http_call import Call
+from leveret.management.operations.overview import History, PastSeen
 from leveret.management.operations.rates import Past
 from tests.support.http_api import managed
 

@@ -6,7 +6,8 @@ import trio
 
 from leveret.client import connect
 from leveret.management.http import paging
-from leveret.management.operations import clients, long_lists
+from leveret.management.operations import clients
+from leveret.management.operations import rows as row_helpers
 from tests.support.http_api import Api, managed
 
 
@@ -57,7 +58,7 @@ async def test_clients_have_turns_while_many_rows_are_listed(autojump_clock, mon
             # Read once, so that the two looks differ in nothing else.
             bindings = await here.api.get("/api/bindings")
             few = await turns_during(here.api, "/api/bindings")
-            for module in (long_lists, paging):
+            for module in (row_helpers, paging):
                 monkeypatch.setattr(module, "ROWS_AT_ONCE", 1)
             many = await turns_during(here.api, "/api/bindings")
 

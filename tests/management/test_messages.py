@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from leveret.client import Channel
+from leveret.management.operations.direct_channel import DirectChannel
 from tests.support.http_api import Api, managed
 
 GET = "/api/queues/%2F/q/get"
@@ -30,7 +30,7 @@ async def left_behind(api: Api) -> tuple[int, int, int]:
 async def test_a_call_that_takes_too_long_gives_back_what_it_got(
     autojump_clock, monkeypatch
 ) -> None:
-    real = Channel.get
+    real = DirectChannel.get
 
     async def get_slowly(*arguments: Any, **more: Any) -> Any:
         await trio.sleep(4)
@@ -38,7 +38,7 @@ async def test_a_call_that_takes_too_long_gives_back_what_it_got(
 
     async with managed() as here:
         await fill(here.api, 5)
-        monkeypatch.setattr(Channel, "get", get_slowly)
+        monkeypatch.setattr(DirectChannel, "get", get_slowly)
         answer = await here.api.call("POST", GET, {"count": 5, "ackmode": "ack_requeue_false"})
         left = await left_behind(here.api)
 
@@ -56,8 +56,37 @@ async def test_a_publisher_that_an_alarm_holds_is_answered_and_gone(autojump_clo
     assert (1, 0, 0) == left
 
 
+async def test_a_call_opens_no_connection(autojump_clock) -> None:
+    async with managed() as here:
+        await fill(here.api, 1)
+        await here.api.call("POST", "/api/bindings/%2F/e/amq.direct/q/q", {})
+        got = (await here.api.call("POST", GET, {})).fields
+        overview = await here.api.get("/api/overview")
+
+    assert (1, 0) == (len(got), overview["churn_rates"]["connection_created"])
+
+
+async def test_headers_that_no_consumer_could_receive_are_refused(autojump_clock) -> None:
+    async with managed() as here:
+        await fill(here.api, 0)
+        large = {"properties": {"headers": {"hay": "x" * 200_000}}}
+        answer = await here.api.call("POST", PUBLISH, MESSAGE | large)
+
+    assert (400, True) == (answer.status, "frame_too_large" in answer.json["reason"])
+
+
+async def test_the_aliveness_test_fails_during_an_alarm(autojump_clock) -> None:
+    async with managed(**{"storage.disk_free_limit_bytes": 10**15}) as here:
+        answer = await here.api.call("GET", "/api/aliveness-test/%2F")
+
+    assert 503 == answer.status
+    assert "the broker did not answer within 10 s" == answer.json["reason"]
+
+
 async def test_a_call_gets_no_more_than_memory_is_meant_for(autojump_clock, monkeypatch) -> None:
-    monkeypatch.setattr("leveret.management.http.messages.GET_BYTES_MAX", 2 * len("hare") + 1)
+    monkeypatch.setattr(
+        "leveret.management.operations.publishing.GET_BYTES_MAX", 2 * len("hare") + 1
+    )
     async with managed() as here:
         await fill(here.api, 5)
         got = (await here.api.call("POST", GET, {"count": 5})).fields

@@ -6,6 +6,7 @@ that show or change the same things there.
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -14,6 +15,7 @@ from urllib.parse import quote
 
 from leveret.client import connect
 from leveret.management.http import app
+from leveret.management.operations.controls import Controls
 from tests.support.http_api import Api, managed
 
 TAGS = ("none", "management", "policymaker", "monitoring", "administrator")
@@ -273,6 +275,7 @@ EVERYTHING = dict.fromkeys(("configure", "write", "read"), ".*")
 HASH = "AQIDBFNrNX4evS5CCaCLIiast7og/TJ3VvFFmR7pqwxAvGmT"
 """Of the password `x`; the node need not make it again and again."""
 TOPIC = {"exchange": "x", "write": "", "read": ""}
+DEFINITIONS = {"queues": [{"name": "x", "vhost": "shop", "durable": True}]}
 BODIES: dict[str, Any] = {
     "PUT /api/queues/{vhost}/{queue}": {"durable": True},
     "PUT /api/exchanges/{vhost}/{exchange}": {"type": "direct"},
@@ -304,9 +307,9 @@ BODIES: dict[str, Any] = {
     "PUT /api/permissions/{vhost}/{user}": EVERYTHING,
     "PUT /api/topic-permissions/{vhost}/{user}": TOPIC,
     "POST /api/cluster/groups/{group}/leader": {"node": "node-1"},
-    "POST /api/definitions": {"queues": []},
-    "POST /api/definitions/{vhost}": {"queues": []},
-    "POST /api/all-configuration": {"queues": []},
+    "POST /api/definitions": DEFINITIONS,
+    "POST /api/definitions/{vhost}": DEFINITIONS,
+    "POST /api/all-configuration": DEFINITIONS,
     "POST /api/tasks/{vhost}": {"task": "t", "queue": "x"},
     **{
         f"POST /api/workflow-runs/{{vhost}}/{{workflow}}/{{run}}/{verb}": {"name": "x"}
@@ -391,6 +394,56 @@ def test_each_route_of_the_application_has_a_row() -> None:
 
     assert sorted(ROWS) == sorted(places)
     assert len({re.sub("{.*?}", "{}", path) for path in paths}) == len(paths)
+
+
+PLAIN_ROUTES = {
+    *("GET /api/whoami", "GET /api/version", "GET /api/extensions"),
+    *("GET /api/feature-flags", "PUT /api/feature-flags/{name}/enable"),
+    *("GET /api/deprecated-features", "GET /api/deprecated-features/used"),
+    *("GET /api/shovels", "GET /api/federation-links"),
+    *("GET /metrics", "GET /metrics/per-object", "GET /metrics/detailed"),
+}
+"""The caller's own login, fixed answers for RabbitMQ's tools, and the text of the metrics."""
+
+
+def test_only_the_listed_routes_belong_to_no_operation() -> None:
+    plain = {place for one in app.all_routes() if one.operation is None for place in one.places}
+
+    assert PLAIN_ROUTES == plain
+
+
+async def test_only_the_listed_paths_are_served_beside_the_routes(autojump_clock) -> None:
+    async with managed(**{"mqtt.websocket": True}) as here:
+        router = inspect.getclosurevars(here.api.app.app).nonlocals["app"]
+
+    others = {one.path for one in router.routes} - {route.split()[1] for route in ROWS}
+    # Login sessions, live updates, WebSocket upgrades, unknown paths, and the page's files.
+    assert {"/api/login", "/api/events", "/ws", "/api/{rest:path}", ""} == others
+
+
+async def test_each_route_runs_the_operation_that_describes_it(autojump_clock, monkeypatch) -> None:
+    operations = {place: one.operation for one in app.all_routes() for place in one.places}
+    real, ran, wrong = Controls.do, set(), []
+
+    async def do(controls: Controls, asker: Any, name: str, arguments: Any) -> object:
+        ran.add((asker.user, name))
+        return await real(controls, asker, name, arguments)
+
+    monkeypatch.setattr(Controls, "do", do)
+    async with peopled() as (api, url):
+        for route in (one for one in ROWS if one not in PLAIN_ROUTES):
+            address = url.replace("guest:guest", "x:x") + "shop"
+            async with connect(address, robust=False):
+                [connection] = await api.get("/api/connections")
+                names = {"name": connection["name"]} if "/connections/" in route else {}
+                user = "" if ROWS[route][0] == "everybody" else "administrator inside"
+                ran.clear()
+                await _call(api.as_user(user), route, **names)
+            if (user, operations[route].name) not in ran:
+                wrong.append(route)
+            await _make(api)
+
+    assert [] == wrong
 
 
 async def test_no_route_fails_on_a_malformed_body(autojump_clock) -> None:

@@ -102,11 +102,10 @@ async def test_ends_that_nobody_watched_are_read_once_and_no_watch_stays(autojum
             called = await app.tasks["eat"].send("clover")
             await called
         seen = await here.api.get(PLACE)
-        during = len(await here.api.get("/api/connections"))
+        during = len(await here.api.get("/api/queues", name="celeryev"))
         await trio.sleep(60)
-        after = len(await here.api.get("/api/connections"))
+        after = (await here.api.get("/api/overview"))["object_totals"]["consumers"]
         queues = [queue["name"] for queue in await here.api.get("/api/queues", name="celeryev")]
-        channels = (await here.api.get("/api/overview"))["object_totals"]["channels"]
 
     assert [(called.id, "SUCCESS", "<b>clover</b>")] == [
         (task["id"], task["state"], task["result"]) for task in seen["tasks"]
@@ -116,7 +115,7 @@ async def test_ends_that_nobody_watched_are_read_once_and_no_watch_stays(autojum
     assert 0 <= task["runtime"] < 60
     assert 0 < task["at_ms"]
     assert [] == seen["workers"]
-    assert (1, 0, [], 0) == (during, after, queues, channels)
+    assert (1, 0, []) == (during, after, queues)
 
 
 async def test_a_chord_tells_how_many_parts_are_done_and_a_task_how_often_it_was_tried(

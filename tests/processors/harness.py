@@ -11,8 +11,8 @@ import trio
 from leveret.client import Connection, Message, connect
 from leveret.management.operations.changes import Outcome
 from leveret.management.operations.controls import OWNER
-from leveret.management.operations.entities import QueueSeen
 from leveret.management.operations.processors import ProcessorSeen
+from leveret.management.operations.queues.listing import QueueSeen
 from leveret.management.operations.replies import Listed
 from tests.support.http_api import Managed, managed
 

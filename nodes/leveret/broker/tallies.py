@@ -10,8 +10,7 @@ though together they are too many; those of nodes that are out of reach are not 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from typing import Final, Literal, NamedTuple
 
 from leveret.broker.access import VirtualHostRefused
@@ -51,7 +50,6 @@ class Tallies:
         self._catalog = catalog
         self._links = links
         self._places: dict[int, _Place] = {}
-        self._exempt: set[int] = set()
         self._channels: Counter[int] = Counter()
         """Open channels by the number of their connection."""
         self._own: Counter[Subject] = Counter()
@@ -61,18 +59,6 @@ class Tallies:
         links.on_message(CHANNEL, self._peer_says)
         links.on_up(self._link_up)
         links.on_down(self._link_down)
-
-    @contextmanager
-    def exempting(self, number: int) -> Iterator[None]:
-        """Let the connection of this number in whatever the limits are, and don't count it.
-
-        The HTTP API works by such connections, so that a full virtual host can be cleaned up.
-        """
-        self._exempt.add(number)
-        try:
-            yield
-        finally:
-            self._exempt.remove(number)
 
     def enter(self, number: int, user: str, vhost: str) -> None:
         """Let a connection of this node in, and count it until `leave`.
@@ -84,8 +70,6 @@ class Tallies:
         known = self._catalog.model.vhost(vhost)
         if known is None:
             raise VirtualHostRefused(f"vhost {vhost} not found")
-        if number in self._exempt:
-            return
         of_vhost, of_user = Subject("vhost connections", vhost), Subject("user connections", user)
         if self._is_full(of_vhost):
             raise VirtualHostRefused(
@@ -103,8 +87,6 @@ class Tallies:
 
     def leave(self, number: int) -> None:
         """Count a connection no more, nor the channels that it has."""
-        if number in self._exempt:
-            return
         place = self._places.pop(number)
         self._count(Subject("vhost connections", place.vhost), -1)
         self._count(Subject("user connections", place.user), -1)
@@ -118,8 +100,6 @@ class Tallies:
         Raises:
             TooManyChannels: its user has as many as it may have.
         """
-        if number in self._exempt:
-            return
         subject = Subject("user channels", self._places[number].user)
         if self._is_full(subject):
             raise TooManyChannels(

@@ -21,7 +21,12 @@ from leveret.broker.channels.operations import asking, bindings, exchanges, nami
 from leveret.broker.queues.messages import QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 from leveret.management.operations.controls import Asker, ControlError, Controls
-from leveret.management.operations.entities import QueueSeen, delete_queue, list_queues, purge_queue
+from leveret.management.operations.queues.listing import (
+    QueueSeen,
+    delete_queue,
+    list_queues,
+    purge_queue,
+)
 from leveret.protocols.amqp10.addresses import escape, unescape
 from leveret.protocols.amqp10.errors import Failure, failure_of
 from leveret.protocols.amqp10.management import Request, Response

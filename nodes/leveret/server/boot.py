@@ -410,6 +410,7 @@ def _parts(
         placing=_placing(ground, alarms),
         machines=[ground.catalog_machine, *ground.shards],
         catalog=ground.catalog,
+        services=services,
         access=services.access,
         random_bytes=ground.outside.secret_bytes,
         in_thread=ground.outside.in_thread,

@@ -13,8 +13,8 @@ import trio
 from selenium.webdriver.support.ui import Select
 
 from leveret.client import ClientError, Properties, connect
-from leveret.management.http.request import Call
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.http_call import Call
 from leveret.management.operations.operation import Operation
 from leveret.tasks.calls.planning import parts_queue
 from leveret.tasks.events import EXCHANGE

@@ -30,7 +30,7 @@ from .dialect import Dialect
 from .greeting import Greeting
 from .insecure import reason_of
 from .line import Line, tell_of_end
-from .messages import Blocked, HungUp, Shutdown
+from .messages import Blocked, Shutdown
 from .places import Places
 from .serving import serve
 from .sockets import GONE, ClientStream, TcpStream, TlsStream
@@ -112,6 +112,11 @@ class Listener:
         """How many consumers they have."""
         return self._services.counters.consumers
 
+    def next_number(self) -> int:
+        """Return a new session number, which also identifies the owner of exclusive queues."""
+        self._number += 1
+        return self._number
+
     def clients(self) -> list[Client]:
         """Return the clients that are connected, in the order in which they came."""
         return list(self._connections.values())
@@ -173,40 +178,6 @@ class Listener:
 
             await accept_all(listening, take)
 
-    async def serve_inside(
-        self, stream: ClientStream, left: trio.Event, *, dialect: Dialect, user: str, name: str
-    ) -> None:
-        """Serve a client in this process until it is done; it logs in by EXTERNAL.
-
-        left: when the client has gone; a publisher that an alarm holds is not read, and its end
-            would not be seen. user: who it is: that has been proved elsewhere. name: what lists
-            call it.
-        """
-        protocol = dialect.codec(self._config.message_size_max)
-        handshake = self._handshake(
-            dialect,
-            stream,
-            protocol,
-            is_loopback=True,
-            address="",
-            name=name,
-            certified=lambda: user,
-        )
-        handshake.allowed_mechanisms = ("EXTERNAL",)  # the setting is about other processes
-        with self._services.directory.tallies.exempting(self._number + 1):
-            try:
-                session, ahead = await self._log_in(handshake)
-            except (HandshakeFailed, trio.TooSlowError, *GONE):
-                return  # the client hears of it
-            if self._is_closing:
-                return  # nothing is left that would serve it
-            here = (name, 0)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._hang_up, session.number, left)
-                line = Line(dialect, here, here, is_tls=False)
-                await self._serve_session(line, session, ahead, protocol, stream)
-                nursery.cancel_scope.cancel()
-
     def _handshake(
         self,
         dialect: Dialect,
@@ -234,16 +205,8 @@ class Listener:
 
     async def _log_in(self, handshake: Beginning[Any]) -> tuple[Session, list[Any]]:
         """Return who the client is, and what it sent ahead."""
-        self._number += 1
         with trio.fail_after(self._config.handshake_timeout_s):
-            return await handshake.run(self._number)
-
-    async def _hang_up(self, number: int, left: trio.Event) -> None:
-        """End a connection when its client has left."""
-        await left.wait()
-        client = self._connections.get(number)
-        if client is not None:
-            tell(client.ref, HungUp())
+            return await handshake.run(self.next_number())
 
     def block(self, reason: str | None) -> None:
         """Tell all connections that alarms began (why) or ended (None)."""

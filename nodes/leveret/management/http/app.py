@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
@@ -19,22 +20,19 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from leveret.actors import paced
-from leveret.management.http.paging import Rows, answer_rows, chosen
-from leveret.management.http.request import (
-    Call,
-    CallError,
-    answer_json,
-    not_found,
-    takes_json,
-    told,
-)
-from leveret.management.http.routing import Route, built_routes
+from leveret.management.http.paging import answer_rows, chosen
+from leveret.management.http.routing import Route
 from leveret.management.operations.controls import Asker, ControlError, Controls
+from leveret.management.operations.http_call import Call, CallError, HttpReply, not_found
+from leveret.management.operations.operation import serve
+from leveret.management.operations.overview import History
 from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.registry import find
+from leveret.management.operations.registry import OPERATIONS, find, operations_in
+from leveret.management.operations.rows import Rows
 
 from . import live, metrics, websockets
-from .overview import History
+from .responses import answer_json, error_response, takes_json, told
+from .routing import routes_of
 from .sessions import SAFE_METHODS, Sessions, login
 from .task_watches import Watches
 
@@ -67,13 +65,16 @@ HEADERS: Final = (
 
 @cache
 def all_routes() -> tuple[Route, ...]:
-    """Return the routes that operations describe, and those in the modules of this package."""
-    written = (one for _, one in find(Route, "leveret.management"))
-    return (*built_routes(), *dict.fromkeys(written))
+    """Return the routes of all operations, and the few plain ones in this package."""
+    operations = OPERATIONS | operations_in(__package__)
+    plain = (one for _, one in find(Route, __package__))
+    return (*chain.from_iterable(map(routes_of, operations.values())), *dict.fromkeys(plain))
 
 
 def make_app(parts: NodeParts, controls: Controls, nursery: trio.Nursery) -> ASGIApp:
     """Return the application of one node; what it goes on with between calls runs in `nursery`."""
+    # These operations import the task queue, so a node loads them only together with this package.
+    serve(controls, parts, operations_in(__package__).values())
     logins, history = Sessions(parts), History(controls)
     kept = {History: history, Watches: Watches(nursery)}
     nursery.start_soon(history.run)
@@ -162,6 +163,13 @@ def _endpoint(
         result = await answer(request, route)
         if isinstance(result, Response):
             return result
+        if isinstance(result, HttpReply):
+            status, body, headers = result
+            return (
+                Response(None, status, headers)
+                if body is None
+                else answer_json(body, status, headers)
+            )
         if isinstance(result, Rows):
             return await answer_rows(request.query_params, result)
         if isinstance(result, dict):
@@ -245,13 +253,13 @@ def _answer_of(error: Exception, what: str) -> Response:
     """Return what a caller reads of an error; what is a bug goes to the log with its stack."""
     match error:
         case CallError():
-            return error.answer()
+            return error_response(error)
         case ControlError():
-            return told(error).answer()
+            return error_response(told(error))
         case HTTPException(status_code=404):
-            return not_found().answer()
+            return error_response(not_found())
         case HTTPException():
-            return CallError(error.status_code, "bad_request", error.detail).answer()
+            return error_response(CallError(error.status_code, "bad_request", error.detail))
     log.error(
         "an error in Leveret interrupted an HTTP request; please report the stack trace",
         exc_info=error,
@@ -261,4 +269,4 @@ def _answer_of(error: Exception, what: str) -> Response:
         "an error in Leveret interrupted the request. The node's log has the stack trace; please "
         "report it"
     )
-    return CallError(500, "internal_server_error", reason).answer()
+    return error_response(CallError(500, "internal_server_error", reason))

@@ -17,8 +17,8 @@ from starlette.requests import Request
 from starlette.responses import StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from leveret.management.http.request import CallError, bad_request
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.http_call import CallError, bad_request
 
 from .sessions import Sessions
 

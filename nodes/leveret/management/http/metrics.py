@@ -18,16 +18,15 @@ from prometheus_client.registry import Collector
 from starlette.responses import Response
 
 from leveret.broker.clients.counters import BODY_SIZES
-from leveret.management.http.request import Call
-from leveret.management.http.routing import route
-from leveret.management.operations.cluster.overview import NodeDescribed, describe_here
+from leveret.management.operations.http_call import Call
+from leveret.management.operations.overview import NodeDescribed, describe_here
 from leveret.management.operations.queues.counts import QueueFill, count_queues_here
 from leveret.management.operations.repair import Scrub, scrub_status
 from leveret.management.operations.replies import GroupHere, Totals
-from leveret.management.operations.rights import check_tag
+from leveret.management.operations.stats import DELIVERIES, less
 from leveret.management.operations.workflows.runs import listed_counts
 
-from .stats import DELIVERIES, less
+from .routing import plain_route
 
 F = TypeVar("F", CounterMetricFamily, GaugeMetricFamily)
 T = TypeVar("T")
@@ -224,14 +223,14 @@ DELIVERIES_OF_QUEUES: Final = {
 """With `queue_delivery_metrics` also what the node's own clients had, and its names in the API."""
 
 
-@route("GET /metrics")
+@plain_route("GET /metrics")
 async def scrape(call: Call) -> Response:
     """Show the metrics of this node."""
     node = await call.ask(describe_here)
     return _answer(generate_latest(_Collected(_of_node(call, node))))
 
 
-@route("GET /metrics/per-object")
+@plain_route("GET /metrics/per-object")
 async def scrape_objects(call: Call) -> Response:
     """Show the same, with a row for each queue that this node leads."""
     node = await call.ask(describe_here)
@@ -241,10 +240,9 @@ async def scrape_objects(call: Call) -> Response:
     )
 
 
-@route("GET /metrics/detailed")
+@plain_route("monitoring GET /metrics/detailed")
 async def scrape_detailed(call: Call) -> Response:
     """Show only some families of metrics. Parameters: `family`, `vhost`."""
-    check_tag(call.asker, "monitoring")
     wanted = call.request.query_params.getlist("family")
     return await _answer_long(
         call, [*_about(call), *await _of_queues(call, "rabbitmq_detailed_", wanted)]

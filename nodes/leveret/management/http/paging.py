@@ -2,65 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
-import msgspec
 import trio
 from starlette.responses import Response
 
 from leveret.actors import paced
 from leveret.broker.patterns import Pattern
 from leveret.management.operations.controls import encode
-from leveret.management.operations.long_lists import ROWS_AT_ONCE
+from leveret.management.operations.http_call import CallError, bad_request
+from leveret.management.operations.rows import PAGE_SIZE, ROWS_AT_ONCE, Rows, Shown
 
-from .request import CallError, answer_json, bad_request, not_found
+from .responses import answer_json
 
-Shown = dict[str, Any]
-"""An object as callers read it."""
 R = TypeVar("R")
 
-PAGE_SIZE: Final = 100
 PAGE_SIZE_MAX: Final = 500
 COLUMNS_MAX: Final = 200
 """Names in `columns`: each is looked up in each row."""
 DEPTH_MAX: Final = 8
-
-
-def name_of(row: Any) -> str:  # noqa: ANN401 - whatever is listed
-    """Return by what a row is found: its name, or its user's."""
-    if isinstance(row, dict):
-        return str(row.get("name", ""))
-    return str(getattr(row, "name", "") or getattr(row, "user", ""))
-
-
-def fields(row: object, *names: str) -> Shown:
-    """Return those fields of a row that callers read by the same names."""
-    return {name: getattr(row, name) for name in names}
-
-
-class Rows(Generic[R]):
-    """A list of any length, in the order of its names; callers choose what they get of it.
-
-    show: gives a row its shape; only of those that are answered, unless it is sorted by a field.
-    """
-
-    is_sorted = False
-    """Whether it is in the order that the caller asked for."""
-
-    def __init__(
-        self,
-        rows: Sequence[R],
-        show: Callable[[R], Shown] = msgspec.to_builtins,
-        name_of: Callable[[R], str] = name_of,
-    ) -> None:
-        self.rows = rows
-        self.name_of = name_of
-        self._show = show
-
-    async def shown(self, rows: Sequence[R]) -> list[Shown]:
-        """Return some of the rows in their shape."""
-        return [self._show(row) for row in rows]
 
 
 async def answer_rows(query: Mapping[str, str], listed: Rows[Any]) -> Response:
@@ -178,18 +139,6 @@ def _order(value: object) -> tuple[int, Any]:
         case int() | float():
             return 1, value
     return 2, str(value)
-
-
-def one_of(rows: Sequence[R], name: str) -> R:
-    """Return the row of this name.
-
-    Raises:
-        CallError: there is none.
-    """
-    for row in rows:
-        if name_of(row) == name:
-            return row
-    raise not_found()
 
 
 def chosen(query: Mapping[str, str], shown: Shown) -> Shown:

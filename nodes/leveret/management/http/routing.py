@@ -1,4 +1,4 @@
-"""Routes of the HTTP API: functions, or operations whose descriptions say all that is needed."""
+"""Builds the routes of the HTTP API from the descriptions of the operations."""
 
 from __future__ import annotations
 
@@ -10,20 +10,23 @@ from inspect import Parameter
 from typing import Any, Final, cast, get_type_hints
 
 import msgspec
-from starlette.responses import Response
 
 from leveret.management.operations.changes import New, Outcome
+from leveret.management.operations.http_call import (
+    BODY_BYTES_MAX,
+    EMPTY,
+    FIELDS_BYTES_MAX,
+    Call,
+    HttpReply,
+)
 from leveret.management.operations.operation import Json, JsonObject, Operation, Variant
-from leveret.management.operations.registry import OPERATIONS
 from leveret.management.operations.replies import Listed
 from leveret.management.operations.rights import Tag, check_tag
-
-from .paging import Rows, one_of
-from .request import BODY_BYTES_MAX, FIELDS_BYTES_MAX, Call
+from leveret.management.operations.rows import Rows, one_of
 
 Handler = Callable[..., Awaitable[object]]
-"""Answers a call by None or an `Outcome`, which become a status, by a `Response`, by `Rows`, or by
-what is sent as JSON."""
+"""Answers a call by None or an `Outcome`, which become a status, by an `HttpReply`, by `Rows`, or
+by what is sent as JSON."""
 
 IN_BRACES: Final = re.compile(r"{(\w+)}")
 NAMES: Final = {"apply_to": "apply-to", "if_empty": "if-empty", "if_unused": "if-unused"}
@@ -45,16 +48,22 @@ class Route:
         run: Handler,
         about: str,
         *,
-        is_open: bool = False,
+        operation: Operation[..., Any] | None = None,
+        fixed: Mapping[str, object] = EMPTY,
         body_bytes_max: int = FIELDS_BYTES_MAX,
     ) -> None:
-        """about: what the reference says of it. is_open: it takes calls without a login."""
-        self.places = places
-        self.is_open = is_open
+        """`about` is the text for the reference. See `Operation.route` for the other arguments."""
+        self.places = tuple(" ".join(place.split()[-2:]) for place in places)
+        tags = places[0].split()[:-2]
+        self.is_open = tags == ["anonymous"]
+        self._tags = [] if self.is_open else tags
+        self.operation = operation
+        self._fixed = fixed
         self.run = run
-        self._body_bytes_max = body_bytes_max
+        self._takes_reply = "reply" in inspect.signature(run).parameters
+        self.body_bytes_max = body_bytes_max
         self._about = about
-        self._has_body = places[0].startswith(("POST", "PUT"))
+        self._has_body = self.places[0].startswith(("POST", "PUT"))
 
     async def answer(self, call: Call) -> object:
         """Answer a call."""
@@ -67,19 +76,21 @@ class Route:
                 else call.asked(self._form)
             )
             arguments |= msgspec.structs.asdict(told)
+        if self.operation is not None and self._takes_reply:
+            own = {
+                name: one for name, one in call.path.items() if name in self.operation.parameters
+            }
+            arguments["reply"] = await call.ask(self.operation, **own, **self._fixed)
         reply = await self.run(call, **arguments)
         if isinstance(reply, Outcome):
             is_new = reply.outcome == "created" or isinstance(reply, New)
-            return Response(status_code=201 if is_new else 204)
+            return HttpReply(201 if is_new else 204)
         return reply
 
     def check(self, call: Call) -> None:
         """Refuse a caller who lacks a tag, before the body is read."""
-
-    @property
-    def body_bytes_max(self) -> int:
-        """The largest body that it takes."""
-        return self._body_bytes_max
+        for tag in self._tags:
+            check_tag(call.asker, cast("Tag", tag))
 
     @property
     def text(self) -> str:
@@ -93,7 +104,9 @@ class Route:
         """What the function takes besides the call, each with its type."""
         _, *rest = inspect.signature(self.run).parameters.values()
         hints = get_type_hints(self.run)
-        return {one.name: one.replace(annotation=hints[one.name]) for one in rest}
+        return {
+            one.name: one.replace(annotation=hints[one.name]) for one in rest if one.name != "reply"
+        }
 
     @cached_property
     def _form(self) -> type[msgspec.Struct]:
@@ -107,51 +120,40 @@ class Route:
         return msgspec.defstruct("Arguments", fields, kw_only=True, rename=NAMES)
 
 
-def route(
-    *places: str, is_open: bool = False, body_bytes_max: int = FIELDS_BYTES_MAX
-) -> Callable[[Handler], Route]:
-    """Have a function serve these places; its docstring goes into the reference."""
-    return lambda run: Route(
-        places, run, inspect.getdoc(run) or "", is_open=is_open, body_bytes_max=body_bytes_max
-    )
+def plain_route(*places: str) -> Callable[[Handler], Route]:
+    """Serve routes that belong to no operation. The docstring goes into the reference."""
+    return lambda run: Route(places, run, inspect.getdoc(run) or "")
 
 
 class _Built(Route):
     """Has an operation done, and answers by its outcome."""
 
     def __init__(self, operation: Operation[..., Any], variant: Variant, place: str) -> None:
-        *self._tags, method, path = place.split()
         about = variant.help.partition("\n\n")[0]
-        super().__init__((f"{method} {path}",), self._do, about)
+        super().__init__((place,), self._do, about, operation=operation, fixed=variant.fixed)
+        if any(one.annotation is Json for one in operation.parameters.values()):
+            self.body_bytes_max = BODY_BYTES_MAX  # such an argument becomes part of a message
         self._operation = operation
-        self._variant = variant
-        self._row = set(IN_BRACES.findall(path)) - operation.parameters.keys()
+        self._row = set(IN_BRACES.findall(place)) - operation.parameters.keys()
         """By what one row of a list is chosen."""
 
     def check(self, call: Call) -> None:
-        """See `Route`."""
-        for tag in self._tags:
-            check_tag(call.asker, cast("Tag", tag))
+        """Also refuse a caller who lacks the operation's tag."""
+        super().check(call)
         if self._operation.right is not None:
             self._operation.right.check_tag(call.asker)
-
-    @property
-    def body_bytes_max(self) -> int:
-        """See `Route`. An argument that is any JSON becomes part of a message."""
-        has_json = any(one.annotation is Json for one in self._operation.parameters.values())
-        return BODY_BYTES_MAX if has_json else FIELDS_BYTES_MAX
 
     async def _do(self, call: Call, **arguments: object) -> object:
         for name, value in arguments.items():
             if self._operation.parameters[name].annotation in _AS_JSON and value is not None:
                 arguments[name] = msgspec.json.encode(value).decode()
-        reply = await call.ask(self._operation, **arguments, **self._variant.fixed)
+        reply = await call.ask(self._operation, **arguments, **self._fixed)
         if call.request.method == "DELETE":
             return None
         rows = reply.rows if isinstance(reply, Listed) else reply
         for name in self._row:
             return msgspec.to_builtins(one_of(rows, call.path[name]))
-        return Rows(rows) if isinstance(rows, list) else reply
+        return Rows(rows) if isinstance(rows, list) and not self._has_body else reply
 
     @cached_property
     def parameters(self) -> Mapping[str, Parameter]:
@@ -166,9 +168,11 @@ class _Built(Route):
         }
 
 
-def built_routes() -> Iterator[Route]:
-    """Yield a route for each place that an operation names."""
-    for operation in OPERATIONS.values():
-        for variant in operation.variants:
-            for place in variant.http:
-                yield _Built(operation, variant, place)
+def routes_of(operation: Operation[..., Any]) -> Iterator[Route]:
+    """Yield the routes that an operation describes."""
+    for variant in operation.variants:
+        for place in variant.http:
+            yield _Built(operation, variant, place)
+    for run, places, fixed, own_max in operation.route_handlers:
+        about, size_max = inspect.getdoc(run) or "", own_max or FIELDS_BYTES_MAX
+        yield Route(places, run, about, operation=operation, fixed=fixed, body_bytes_max=size_max)

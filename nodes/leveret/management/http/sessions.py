@@ -26,14 +26,15 @@ from leveret.broker.access import LoginRefused
 from leveret.broker.password_checks import Guesses
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.catalog.model import Model, User
-from leveret.management.http.request import CallError, answer_json, bad_request, read_body
 from leveret.management.operations.changes import change_all
 from leveret.management.operations.controls import Asker, ControlError
+from leveret.management.operations.http_call import CallError, bad_request, read_body
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import check_tag
 from leveret.node.definitions.policies import ENDED_SESSION
 from leveret.transport.listener import is_loopback
 
+from .responses import answer_json
 from .visits import visit_of
 
 COOKIE: Final = "leveret_session"

@@ -7,6 +7,7 @@ goes with it, and what comes faster than it can be read is passed over.
 
 from __future__ import annotations
 
+import itertools
 import json
 import logging
 import math
@@ -18,11 +19,11 @@ from typing import Any, Final, cast
 
 import trio
 
-from leveret.broker.access import ResourceRefused
-from leveret.client import Channel, Properties
-from leveret.management.http.request import Call, CallError, told
+from leveret.amqp import Properties
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.entities import list_queues
+from leveret.management.operations.direct_channel import DirectChannel, direct_channel
+from leveret.management.operations.http_call import Call, CallError
+from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, peek
 from leveret.tasks import states
 from leveret.tasks.control import REPLIES, REQUESTS
@@ -30,8 +31,6 @@ from leveret.tasks.endpoint.postbox import STREAM
 from leveret.tasks.endpoint.replies import RAN_AS, RAN_FOR, RAN_ON, TOLD_AT, Meta
 from leveret.tasks.events import EXCHANGE, QUEUE, State, Worker, events_in, queue_name
 from leveret.tasks.ids import new_id
-
-from .amqp import channel
 
 log = logging.getLogger(__name__)
 
@@ -80,9 +79,9 @@ class Watch:
 
     def __init__(self) -> None:
         self.state = State(tasks_max=TASKS_MAX)
-        self.refusal: CallError | None = None
+        self.refusal: ControlError | None = None
         """Why events cannot be read."""
-        self.results_refusal: CallError | None = None
+        self.results_refusal: ControlError | None = None
         self.queues: set[str] = set()
         """Those that workers consume."""
         self.is_ready = trio.Event()
@@ -100,12 +99,14 @@ class Watch:
         while trio.current_time() < self._until_s:
             if call.parts.catalog.model.exchange(vhost, EXCHANGE) is not None:
                 try:
-                    async with channel(call, vhost, name="Tasks", within_s=math.inf) as opened:
-                        # In here, so that the channel is closed in order.
+                    user = call.asker.user
+                    async with direct_channel(
+                        call.parts, vhost, user, within_s=math.inf
+                    ) as channel:
                         self._scope = trio.CancelScope(deadline=self._until_s)
                         with self._scope:
-                            await self._follow(opened)
-                except CallError as error:
+                            await self._follow(channel)
+                except ControlError as error:
                     self.refusal = error
                 except Exception:
                     log.exception(
@@ -115,12 +116,12 @@ class Watch:
             self.is_ready.set()
             await trio.sleep(AGAIN_S)
 
-    async def _follow(self, opened: Channel) -> None:
+    async def _follow(self, channel: DirectChannel) -> None:
         name = queue_name()
-        await opened.declare_queue(name, **QUEUE, arguments={"x-max-length": MESSAGES_MAX})
-        await opened.bind_queue(name, EXCHANGE, "#")
+        await channel.declare_queue(name, {"x-max-length": MESSAGES_MAX}, **QUEUE)
+        await channel.bind(EXCHANGE, "queue", name, "#")
         self.refusal = None
-        for verb, answers in (await _ask_workers(opened)).items():
+        for verb, answers in (await _ask_workers(channel)).items():
             for worker, answer in answers.items():
                 if isinstance(answer, list):
                     running = {"active": len(answer)} if verb == "active" else {}
@@ -128,15 +129,14 @@ class Watch:
                     for one in answer:
                         self._take_answer(worker, verb, one)
         self.is_ready.set()
-        async with opened.consume(name, no_ack=True) as messages:
-            count = 0
-            async for message in messages:
-                if len(message.body) <= EVENTS_BYTES_MAX:
-                    for event in events_in(message.body):
-                        self.state.event(_bounded(event))
-                count += 1
-                if not count % MESSAGES_MAX:
-                    await trio.sleep(1)
+        await channel.consume(name)
+        for count in itertools.count(1):
+            message = await channel.next_message()
+            if message.body_size <= EVENTS_BYTES_MAX:
+                for event in events_in(message.body):
+                    self.state.event(_bounded(event))
+            if not count % MESSAGES_MAX:
+                await trio.sleep(1)
 
     def _take_answer(self, worker: str, verb: str, one: Any) -> None:  # noqa: ANN401 - of any make
         """Take one thing that a worker says it has: a queue, or as an event a task."""
@@ -187,7 +187,7 @@ class Watch:
             self._results = arrived  # only now: after a failure they are read once more
             self.results_refusal = None
         except ControlError as error:
-            self.results_refusal = told(error)
+            self.results_refusal = error
 
     def _take(self, message: MessageSeen) -> None:
         """Take a result as if its worker had told it as an event; pickles stay closed."""
@@ -227,12 +227,6 @@ class Watches:
         Raises:
             CallError: too many look already.
         """
-        # Whether the caller may look is asked each time, for permissions are taken away, too.
-        await call.ask(list_queues, vhost=vhost, names=[], counts=False)
-        try:
-            call.parts.access.check(call.asker.user, vhost, "exchange", EXCHANGE, "read")
-        except ResourceRefused as error:
-            raise CallError(401, "not_authorised", str(error)) from None
         key = call.asker.user, vhost
         watch = self._watches.get(key)
         if watch is None:
@@ -259,10 +253,15 @@ class Watches:
             del self._watches[key]
 
 
-def broadcast_message(
-    command: str, arguments: Mapping[str, object], *, within_s: float, ticket: str = ""
-) -> tuple[Properties, bytes]:
-    """Return the message that has all workers do something; it is published to `REQUESTS`.
+async def broadcast(
+    channel: DirectChannel,
+    command: str,
+    arguments: Mapping[str, object],
+    *,
+    within_s: float,
+    ticket: str = "",
+) -> None:
+    """Send a remote control command to all workers.
 
     ticket: with which they answer to `REPLIES`; without it they do not. Workers that want signed
         messages pass it over: the broker has no key.
@@ -275,31 +274,32 @@ def broadcast_message(
         content_encoding="utf-8",
         headers={"clock": 1, "expires": datetime.now(UTC).timestamp() + within_s},
     )
-    return properties, json.dumps(said).encode()
+    await channel.send(REQUESTS, "", properties, json.dumps(said).encode())
 
 
-async def _ask_workers(opened: Channel) -> dict[str, dict[str, Any]]:
+async def _ask_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
     """Return what the workers answer in time to each of `ASKED`, by their names."""
     tickets = {new_id(): verb for verb in ASKED}
-    await opened.declare_exchange(REQUESTS, "fanout", durable=False)
-    await opened.declare_exchange(REPLIES, "direct", durable=False)
+    await channel.declare_exchange(REQUESTS, "fanout")
+    await channel.declare_exchange(REPLIES, "direct")
     name = f"{next(iter(tickets))}.{REPLIES}"
-    await opened.declare_queue(name, durable=False, exclusive=True, auto_delete=True)
+    await channel.declare_queue(name, **QUEUE)
     answers: dict[str, dict[str, Any]] = {verb: {} for verb in ASKED}
-    async with opened.consume(name, no_ack=True) as messages:
-        for ticket, verb in tickets.items():
-            await opened.bind_queue(name, REPLIES, ticket)
-            properties, body = broadcast_message(verb, {}, within_s=ASK_WITHIN_S, ticket=ticket)
-            await opened.publish(body, exchange=REQUESTS, properties=properties)
-        with trio.move_on_after(ASK_WITHIN_S):
-            async for message in messages:
-                asked = tickets.get(message.routing_key)
-                try:
-                    answer = json.loads(message.body)
-                except (ValueError, RecursionError):
-                    continue  # that worker writes in another form
-                if asked is not None and isinstance(answer, dict):
-                    answers[asked] |= answer
+    await channel.consume(name)
+    for ticket, verb in tickets.items():
+        await channel.bind(REPLIES, "queue", name, ticket)
+        await broadcast(channel, verb, {}, within_s=ASK_WITHIN_S, ticket=ticket)
+    with trio.move_on_after(ASK_WITHIN_S):
+        while True:
+            message = await channel.next_message()
+            asked = tickets.get(message.routing_key)
+            try:
+                answer = json.loads(message.body)
+            except (ValueError, RecursionError):
+                continue  # that worker writes in another form
+            if asked is not None and isinstance(answer, dict):
+                answers[asked] |= answer
+    await channel.cancel()
     return answers
 
 

@@ -11,24 +11,31 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from leveret.client import NotFound, Properties, Unroutable
-from leveret.management.http.paging import Shown, fields
-from leveret.management.http.request import BODY_BYTES_MAX, Call, bad_request, check_values
-from leveret.management.http.routing import route
-from leveret.management.operations.entities import list_queues
+from leveret.amqp import Properties
+from leveret.amqp.errors import AmqpError
+from leveret.broker.access import ResourceRefused
+from leveret.management.operations.changes import fresh_with
+from leveret.management.operations.controls import ControlError, current_asker
+from leveret.management.operations.direct_channel import NOT_FOUND, direct_channel, refusal_for
+from leveret.management.operations.http_call import BODY_BYTES_MAX, Call, bad_request, check_values
+from leveret.management.operations.operation import operation
+from leveret.management.operations.parts import NodeParts
+from leveret.management.operations.publishing import publish, publish_as_caller
+from leveret.management.operations.queues.listing import list_queues
+from leveret.management.operations.rights import IN_VHOSTS, MANAGEMENT
+from leveret.management.operations.rows import Shown, fields
 from leveret.tasks import states
 from leveret.tasks.calls.planning import PARTS
-from leveret.tasks.control import REQUESTS, REVOKED, REVOKED_ARGUMENTS
+from leveret.tasks.control import REVOKED, REVOKED_ARGUMENTS
 from leveret.tasks.endpoint.postbox import STREAM
 from leveret.tasks.endpoint.replies import Meta, stated
-from leveret.tasks.events import Task, Worker
+from leveret.tasks.events import EXCHANGE, Task, Worker
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.ids import new_id
 from leveret.tasks.message import Request, encode
 from leveret.tasks.running import told
 
-from .amqp import channel
-from .task_watches import Watches, broadcast_message
+from .task_watches import Watches, broadcast
 
 SHOWN_MAX: Final = 100
 CHORDS_MAX: Final = 20
@@ -39,8 +46,35 @@ WITHIN_S: Final = 5.0
 T = TypeVar("T")
 
 
-@route("GET /api/tasks/{vhost}")
-async def list_tasks(call: Call, vhost: str, state: str = "", text: str = "") -> Shown:
+@operation(right=IN_VHOSTS)
+async def list_chords(parts: NodeParts, vhost: str) -> list[Shown]:
+    """Return the latest chords that wait for parts, the last one first.
+
+    The queue of a chord has the parts that are done, and room for all but one.
+    """
+    model = await fresh_with(parts, vhost=vhost)
+    try:
+        parts.access.check(current_asker.get().user, vhost, "exchange", EXCHANGE, "read")
+    except ResourceRefused as error:
+        raise ControlError("forbidden", str(error)) from None
+    queues = model.queues(vhost)
+    waiting = (queue for queue in queues if queue.name.startswith(PARTS))
+    names = [queue.name for queue in nlargest(CHORDS_MAX, waiting, key=attrgetter("uid"))]
+    if not names:
+        return []
+    listed = await list_queues(parts, vhost=vhost, names=names)
+    seen = {queue.name: queue for queue in listed.rows}
+    return [
+        {"id": name.removeprefix(PARTS), "done": seen[name].messages, "parts": room + 1}
+        for name in names
+        if name in seen and isinstance(room := seen[name].arguments.get("x-max-length"), int)
+    ]
+
+
+@list_chords.route("GET /api/tasks/{vhost}")
+async def list_tasks(
+    call: Call, reply: list[Shown], vhost: str, state: str = "", text: str = ""
+) -> Shown:
     """Show the task workers, the latest tasks, and the unfinished chords.
 
     Use `state` to filter the tasks. Use `text` to search their names, arguments and IDs.
@@ -58,7 +92,7 @@ async def list_tasks(call: Call, vhost: str, state: str = "", text: str = "") ->
         "states": dict(sorted(Counter(task.state for task in seen.tasks.values()).items())),
         "found": len(found),
         "tasks": [_task(task) for task in found[:SHOWN_MAX]],
-        "chords": await _chords(call, vhost),
+        "chords": reply,
     }
     refusal = watch.refusal or watch.results_refusal
     if refusal is not None:
@@ -66,26 +100,7 @@ async def list_tasks(call: Call, vhost: str, state: str = "", text: str = "") ->
     return shown
 
 
-async def _chords(call: Call, vhost: str) -> list[Shown]:
-    """Return the latest chords that wait for parts, the last one first.
-
-    The queue of a chord has the parts that are done, and room for all but one.
-    """
-    queues = call.parts.catalog.model.queues(vhost)
-    waiting = (queue for queue in queues if queue.name.startswith(PARTS))
-    names = [queue.name for queue in nlargest(CHORDS_MAX, waiting, key=attrgetter("uid"))]
-    if not names:
-        return []
-    listed = await call.ask(list_queues, vhost=vhost, names=names)
-    seen = {queue.name: queue for queue in listed.rows}
-    return [
-        {"id": name.removeprefix(PARTS), "done": seen[name].messages, "parts": room + 1}
-        for name in names
-        if name in seen and isinstance(room := seen[name].arguments.get("x-max-length"), int)
-    ]
-
-
-@route("POST /api/tasks/{vhost}", body_bytes_max=BODY_BYTES_MAX)
+@publish.route("POST /api/tasks/{vhost}", body_bytes_max=BODY_BYTES_MAX)
 async def call_task(
     call: Call,
     vhost: str,
@@ -110,11 +125,11 @@ async def call_task(
         ignore_result=not keeps_results,
     )
     properties, body = encode(request, now=datetime.now(UTC))
-    async with channel(call, vhost) as opened:
-        try:
-            await opened.publish(body, queue, properties=properties, mandatory=True)
-        except Unroutable:
-            raise bad_request(f"there is no queue {queue!r}") from None
+    outcome = await publish_as_caller(call, "", queue, properties, body)
+    if outcome == "unroutable":
+        raise bad_request(f"there is no queue {queue!r}")
+    if outcome == "refused":
+        raise refusal_for("", queue)
     return {"id": request.id}
 
 
@@ -128,32 +143,33 @@ async def _read(given: T | str, kind: type[T]) -> T:
         raise bad_request(f"arguments: {error}") from None
 
 
-@route("POST /api/tasks/{vhost}/{id}/revoke")
-async def revoke_task(call: Call, vhost: str, id: str, *, terminate: bool = False) -> None:  # noqa: A002 - as in the path
+@operation(right=MANAGEMENT, http="POST /api/tasks/{vhost}/{id}/revoke")
+async def revoke_task(parts: NodeParts, vhost: str, id: str, *, terminate: bool = False) -> None:  # noqa: A002 - as in the path
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
-    async with channel(call, vhost) as opened:
+    async with direct_channel(parts, vhost) as channel:
         # For workers that start later.
-        await opened.declare_queue(REVOKED, arguments=REVOKED_ARGUMENTS)
-        await opened.publish(id.encode(), REVOKED, properties=Properties())
-        if call.parts.catalog.model.queue(vhost, STREAM) is not None:
+        await channel.declare_queue(REVOKED, REVOKED_ARGUMENTS, durable=True)
+        await channel.send("", REVOKED, Properties(), id.encode())
+        if parts.catalog.model.queue(vhost, STREAM) is not None:
             # Callers hear of it now, and not when the task is due.
             meta = Meta(id, states.REVOKED, told(TaskRevokedError("revoked")))
             result = stated(meta, STREAM, id, "json")
-            await opened.publish(result.body, STREAM, properties=result.properties)
+            await channel.send("", STREAM, result.properties, result.body)
         said = {"task_id": [id], "terminate": terminate, "signal": "SIGTERM"}
-        properties, body = broadcast_message("revoke", said, within_s=WITHIN_S)
-        await opened.publish(body, exchange=REQUESTS, properties=properties)
+        await broadcast(channel, "revoke", said, within_s=WITHIN_S)
 
 
-@route("POST /api/tasks/{vhost}/events")
-async def enable_events(call: Call, vhost: str) -> None:
+@operation(right=MANAGEMENT, http="POST /api/tasks/{vhost}/events")
+async def enable_task_events(parts: NodeParts, vhost: str) -> None:
     """Make the workers send events for each task, as if they were started with `-E`."""
-    properties, body = broadcast_message("enable_events", {}, within_s=WITHIN_S)
-    async with channel(call, vhost) as opened:
+    async with direct_channel(parts, vhost) as channel:
         try:
-            await opened.publish(body, exchange=REQUESTS, properties=properties)
-        except NotFound:
-            raise bad_request("no worker has connected yet: start a worker first") from None
+            await broadcast(channel, "enable_events", {}, within_s=WITHIN_S)
+        except AmqpError as error:
+            if error.reply_code != NOT_FOUND:
+                raise
+            text = "no worker has connected yet: start a worker first"
+            raise ControlError("refused", text) from None
 
 
 def _hostname(worker: Worker) -> str:

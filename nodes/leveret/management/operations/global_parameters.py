@@ -19,9 +19,10 @@ from leveret.node.definitions.global_parameters import (
 
 from .changes import Outcome, change, fresh
 from .controls import ControlError
+from .http_call import Call, bad_request
 from .operation import operation
 from .parts import NodeParts
-from .rights import ADMINISTRATOR, POLICYMAKER
+from .rights import ADMINISTRATOR, MANAGEMENT, POLICYMAKER
 
 SUBJECT: Final = "Nodes and cluster"
 
@@ -65,6 +66,15 @@ async def set_global_parameter(
     return Outcome(outcome="created" if done.outcome == "created" else "changed")
 
 
+@set_global_parameter.route("PUT /api/global-parameters/{name}")
+async def put_global_parameter(call: Call, name: str) -> Outcome:
+    """Set a global parameter. Its value can be any JSON. Request fields: `value`."""
+    wanted = await call.json()
+    if not isinstance(wanted, dict) or "value" not in wanted:
+        raise bad_request("[{key_missing,value}]")
+    return await call.ask(set_global_parameter, name=name, value=wanted["value"])
+
+
 @operation(
     right=ADMINISTRATOR,
     http="PUT /api/cluster-name",
@@ -77,6 +87,12 @@ async def set_cluster_name(parts: NodeParts, name: str) -> Outcome:
     """
     await change(parts, set_command(await fresh(parts), CLUSTER_NAME, name))
     return Outcome(outcome="changed")
+
+
+@operation(right=MANAGEMENT, http="GET /api/cluster-name")
+async def get_cluster_name(parts: NodeParts) -> dict[str, str]:
+    """Show the name of the cluster."""
+    return {"name": parts.cluster_name}
 
 
 @operation(right=POLICYMAKER, http="DELETE /api/global-parameters/{name}")

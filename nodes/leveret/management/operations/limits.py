@@ -20,9 +20,11 @@ from leveret.node.definitions.limits import (
 
 from .changes import Outcome, change, fresh_with
 from .controls import ControlError
+from .http_call import Call
 from .operation import Option, Terminal, VirtualHost, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR, MANAGEMENT, OF_VHOSTS
+from .rows import Rows
 
 SUBJECT: Final = "Virtual hosts and limits"
 
@@ -54,6 +56,20 @@ async def set_vhost_limits(parts: NodeParts, vhost: VirtualHost, limits: dict[st
     """
     checked = _checked(limits, VHOST_LIMITS)
     return await _change_vhost(parts, vhost, checked)
+
+
+@set_vhost_limits.route("PUT /api/vhost-limits/{vhost}/{limit}")
+async def put_vhost_limit(call: Call, vhost: str, limit: str, value: int) -> None:
+    """Set `max-connections` or `max-queues` of a virtual host."""
+    rows = await call.ask(list_vhost_limits, vhost=vhost)
+    limits = {name: most for row in rows for name, most in row.limits.items()}
+    await call.ask(set_vhost_limits, vhost=vhost, limits=limits | {limit: value})
+
+
+@set_vhost_limits.route("DELETE /api/vhost-limits/{vhost}/{limit}")
+async def delete_vhost_limit(call: Call, vhost: str, limit: str) -> None:
+    """Remove a limit of a virtual host."""
+    await put_vhost_limit(call, vhost, limit, -1)
 
 
 @operation(right=ADMINISTRATOR, said='virtual host "{vhost}" has no limits')
@@ -100,6 +116,12 @@ async def list_vhost_limits(
     return [one for one in seen if one.limits]
 
 
+@list_vhost_limits.route("GET /api/vhost-limits", "GET /api/vhost-limits/{vhost}")
+async def list_limits_of_vhosts(_: Call, reply: list[VirtualHostLimitsSeen]) -> object:
+    """List the limits of virtual hosts."""
+    return Rows(reply, lambda row: {"vhost": row.vhost, "value": row.limits})
+
+
 @list_vhost_limits.command()
 def _print_vhost_limits(target: Terminal, reply: list[VirtualHostLimitsSeen]) -> None:
     rows = [{"vhost": one.vhost, "limits": json.dumps(one.limits)} for one in reply]
@@ -117,6 +139,12 @@ async def set_user_limits(parts: NodeParts, user: str, limits: dict[str, int]) -
       leveret ctl set_user_limits till '{"max-connections": 2, "max-channels": 10}'
     """
     return await _change_user(parts, user, _checked(limits, USER_LIMITS))
+
+
+@set_user_limits.route("PUT /api/user-limits/{user}/{limit}")
+async def put_user_limit(call: Call, user: str, limit: str, value: int) -> None:
+    """Set `max-connections` or `max-channels` of a user."""
+    await call.ask(set_user_limits, user=user, limits={limit: value})
 
 
 @operation(
@@ -169,6 +197,12 @@ async def list_user_limits(
         if user in (None, who.name)
     ]
     return [one for one in seen if one.limits]
+
+
+@list_user_limits.route("GET /api/user-limits", "GET /api/user-limits/{user}")
+async def list_limits_of_users(_: Call, reply: list[UserLimitsSeen]) -> object:
+    """List the limits of users."""
+    return Rows(reply, lambda row: {"user": row.user, "value": row.limits})
 
 
 @list_user_limits.command()

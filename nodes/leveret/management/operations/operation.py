@@ -125,16 +125,26 @@ class CommandHandler(NamedTuple):
     without: tuple[str, ...]
 
 
+class RouteHandler(NamedTuple):
+    """A function that serves HTTP routes of an operation. See `Operation.route`."""
+
+    run: Callable[..., Awaitable[object]]
+    routes: tuple[str, ...]
+    fixed: Mapping[str, object]
+    body_bytes_max: int | None
+
+
 class Operation(Generic[P, R_co]):
     """A function with all that the doors need to know of it. Call it as the function itself.
 
     name: what a request on the control socket and a command are called. right: what users need;
     None: only the node's owner may ask. http: methods and paths whose calls need no code of their
     own, such as `DELETE /api/users/{user}`. In braces are arguments, or the name by which one row
-    of the list is chosen; in front may be a tag that is needed besides `right`. said: what the
-    command prints when it is done, with arguments and fields of the reply in braces; or what makes
-    that. columns: those that the command prints of a list, unless it is told others, if `chooses`.
-    If neither is enough, use `command`.
+    of the list is chosen; in front may be a tag that is needed besides `right`, or `anonymous`
+    for a route without a login.
+    said: what the command prints when it is done, with arguments and fields of the reply in
+    braces; or what makes that. columns: those that the command prints of a list, unless it is told
+    others, if `chooses`. If these are not enough, use the methods `route` and `command`.
     """
 
     def __init__(
@@ -156,6 +166,7 @@ class Operation(Generic[P, R_co]):
         self.chooses = chooses
         self.help = inspect.getdoc(run) or ""
         self.variants = [Variant(name, said, self.help, http, {})]
+        self.route_handlers: list[RouteHandler] = []
         self.command_handlers: list[CommandHandler] = []
 
     def also(
@@ -169,6 +180,24 @@ class Operation(Generic[P, R_co]):
     ) -> None:
         """Give it one more command, which has some of the arguments `fixed`, and its own help."""
         self.variants.append(Variant(name, said, inspect.cleandoc(text), _places(http), fixed))
+
+    def route(
+        self, *routes: str, body_bytes_max: int | None = None, **fixed: object
+    ) -> Callable[[F], F]:
+        """Add HTTP routes whose request or response differs from the operation's own format.
+
+        The routes are written as for `http`. The decorated function gets the `Call`, and the
+        arguments that it names. Its docstring goes into the reference.
+
+        If the function names `reply`, the operation has already run, with the arguments from the
+        path and those in `fixed`. Otherwise, the function runs the operation with `Call.ask`.
+        """
+
+        def add(run: F) -> F:
+            self.route_handlers.append(RouteHandler(run, routes, fixed, body_bytes_max))
+            return run
+
+        return add
 
     def command(
         self, *parameters: click.Parameter, without: tuple[str, ...] = ()

@@ -11,6 +11,7 @@ from leveret.node.definitions.global_parameters import shown_cluster_name
 if TYPE_CHECKING:
     from leveret.broker.access import Access, InThread
     from leveret.broker.clients.counters import Counters
+    from leveret.broker.clients.services import Services
     from leveret.broker.connections.dialect import Dialect
     from leveret.broker.connections.listener import Listener
     from leveret.broker.directory import Directory
@@ -53,6 +54,7 @@ class NodeParts:
     machines: Sequence[Machine]
     """Of the replicas, in the order of the groups."""
     catalog: Catalog
+    services: Services
     access: Access
     random_bytes: Callable[[int], bytes]
     in_thread: InThread

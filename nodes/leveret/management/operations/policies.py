@@ -19,10 +19,10 @@ from leveret.catalog.model import ApplyTo, Exchange, Model, Policy, Queue
 
 from .changes import Outcome, change, fresh_with
 from .controls import ControlError
-from .long_lists import shaped
 from .operation import JsonObject, Option, VirtualHost, Where, operation
 from .parts import NodeParts
 from .rights import IN_VHOSTS, OnPolicies
+from .rows import shaped
 
 SUBJECT: Final = "Policies and processors"
 HARD_NAMES_MAX: Final = 100

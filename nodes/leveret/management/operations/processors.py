@@ -17,10 +17,12 @@ from leveret.processors import COMPONENT
 from .changes import Outcome, change, fresh_with
 from .cluster_wide import ask_each
 from .controls import ControlError
+from .http_call import Call, bad_request, not_found
 from .operation import Terminal, VirtualHost, Where, operation
 from .parts import NodeParts
 from .replies import Listed
 from .rights import InVirtualHosts
+from .rows import Rows, Shown, one_of
 
 SUBJECT: Final = "Policies and processors"
 TELL_WITHIN_S: Final = 3.0
@@ -224,3 +226,55 @@ def _seen(model: Model, parameter: Parameter, progress: Progress | None) -> Proc
         failed=progress.failed,
         last_error=progress.last_error,
     )
+
+
+@list_processors.route(
+    "GET /api/parameters",
+    "GET /api/parameters/{component}",
+    "GET /api/parameters/{component}/{vhost}",
+)
+async def list_parameters(
+    call: Call, component: str = COMPONENT, vhost: str | None = None
+) -> object:
+    """List the definitions of processors. For COMPONENT, write `processor`."""
+    rows = await _processors(call, vhost) if component == COMPONENT else []
+    return Rows(rows, _parameter)
+
+
+@list_processors.route("GET /api/parameters/{component}/{vhost}/{name}")
+async def get_parameter(call: Call, component: str, vhost: str, name: str) -> Shown:
+    """Show the definition of a [processor](../guides/processors.md)."""
+    _check_component(component)
+    return _parameter(one_of(await _processors(call, vhost), name))
+
+
+@set_processor.route("PUT /api/parameters/{component}/{vhost}/{name}")
+async def put_parameter(
+    call: Call, component: str, vhost: str, name: str, value: dict[str, Any]
+) -> Outcome:
+    """Set the definition of a processor."""
+    if component != COMPONENT:
+        raise bad_request(f"component {component} not found")
+    definition = msgspec.json.encode(value).decode()
+    return await call.ask(set_processor, vhost=vhost, name=name, definition=definition)
+
+
+@clear_processor.route("DELETE /api/parameters/{component}/{vhost}/{name}")
+async def delete_parameter(call: Call, component: str, vhost: str, name: str) -> None:
+    """Delete a processor."""
+    _check_component(component)
+    await call.ask(clear_processor, vhost=vhost, name=name)
+
+
+async def _processors(call: Call, vhost: str | None) -> list[ProcessorSeen]:
+    return (await call.ask(list_processors, vhost=vhost)).rows
+
+
+def _check_component(component: str) -> None:
+    if component != COMPONENT:
+        raise not_found()
+
+
+def _parameter(row: ProcessorSeen) -> Shown:
+    value = row.definition
+    return {"vhost": row.vhost, "component": COMPONENT, "name": row.name, "value": value}

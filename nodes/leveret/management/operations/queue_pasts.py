@@ -14,8 +14,8 @@ import trio
 from leveret.broker.clients.counters import Deliveries
 from leveret.histories.records import is_history
 
-from .long_lists import ROWS_AT_ONCE
 from .rates import PAST_EVERY_MS, PAST_MAX
+from .rows import ROWS_AT_ONCE
 
 if TYPE_CHECKING:
     from collections.abc import Collection

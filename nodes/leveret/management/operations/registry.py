@@ -26,9 +26,11 @@ def subject_of(module_name: str) -> str:
     return getattr(import_module(module_name), "SUBJECT", own)
 
 
-OPERATIONS: Final[dict[str, Operation[..., Any]]] = {
-    one.name: one
-    for module, one in find(Operation, "leveret.management.operations")
-    if one.run.__module__ == module.__name__
-}
-"""All operations by their names."""
+def operations_in(package: str) -> dict[str, Operation[..., Any]]:
+    """Return the operations that the modules of a package define, by name."""
+    found = find(Operation, package)
+    return {one.name: one for module, one in found if one.run.__module__ == module.__name__}
+
+
+OPERATIONS: Final = operations_in("leveret.management.operations")
+"""The operations that every node offers, by name."""

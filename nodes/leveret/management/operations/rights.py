@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import Any, Final, Literal
 
 from leveret.broker.access import AccessError, ResourceRefused
 from leveret.broker.access import Right as Permission
 from leveret.broker.channels.operations.naming import locked
 from leveret.broker.stream_arguments import is_stream, not_supported
+from leveret.histories.records import queue_of
 
 from .changes import no_vhost
 from .controls import Asker, ControlError
@@ -165,6 +167,18 @@ class OnQueues(InVirtualHosts):
     def seen(self, parts: NodeParts, asker: Asker, answer: object) -> object:
         """See `Right`."""
         return answer
+
+
+class OnRun(OnQueues):
+    """For operations with the arguments `vhost`, `workflow` and `run`.
+
+    Each keyword of `OnQueues` stands for the run's queue here, so that it may need two permissions.
+    """
+
+    def check(self, parts: NodeParts, asker: Asker, arguments: Any) -> None:  # noqa: ANN401
+        """See `Right`."""
+        queues = dict.fromkeys(self._permissions, queue_of(arguments.workflow, arguments.run))
+        super().check(parts, asker, SimpleNamespace(vhost=arguments.vhost, **queues))
 
 
 class AsClients(Right):

@@ -18,6 +18,8 @@ from leveret.node.definitions.plain_tables import plain_arguments
 
 from .changes import fresh_with
 from .controls import ControlError
+from .exchanges import find_exchange
+from .http_call import EMPTY, Call
 from .operation import Terminal, VirtualHost, Word, operation
 from .parts import NodeParts
 from .queues.leaders import no_queue
@@ -103,6 +105,27 @@ async def explain_route(
         ways=[_seen(way) for way in ways],
         misses=[MissSeen(**asdict(_seen(way)), reason=reason) for way, reason in missed],
         verdict=_verdict(start.exchange.name, reasons(ways, decode_arguments), missed, queue),
+    )
+
+
+@explain_route.route("POST /api/exchanges/{vhost}/{exchange}/route")
+async def show_route(
+    call: Call,
+    vhost: str,
+    exchange: str,
+    routing_key: str = "",
+    headers: dict[str, Any] = EMPTY,
+    queue: str = "",
+) -> Route:
+    """Show which queues a message would reach, and why. Set `queue` to ask about one queue."""
+    name = (await find_exchange(call, vhost, exchange)).name
+    return await call.ask(
+        explain_route,
+        vhost=vhost,
+        exchange=name,
+        routing_key=routing_key,
+        headers=headers,
+        queue=queue,
     )
 
 

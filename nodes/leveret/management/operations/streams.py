@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -18,11 +18,13 @@ from .changes import Outcome, fresh_with
 from .clients import DESCRIBE_WITHIN_S, TELL_WITHIN_S
 from .cluster_wide import ask_each
 from .controls import ControlError, ErrorKind
+from .http_call import Call
 from .operation import Option, VirtualHost, Where, operation
 from .parts import NodeParts
 from .queues.leaders import ask_leader, find_queue
 from .replies import Listed
 from .rights import ADMINISTRATOR, AsClients, OwnClients
+from .rows import Rows, Shown
 
 if TYPE_CHECKING:
     from leveret.broker.connections.listener import Client
@@ -205,3 +207,54 @@ async def list_stream_tracking_here(parts: NodeParts, uid: int) -> list[Tracked]
         for kind, table in tables.items()
         for reference, value in sorted(table.items())
     ]
+
+
+@list_stream_publishers.route(
+    "GET /api/stream/publishers",
+    "GET /api/stream/publishers/{vhost}",
+    "GET /api/stream/publishers/{vhost}/{queue}",
+    "GET /api/stream/connections/{vhost}/{name}/publishers",
+)
+async def show_stream_publishers(call: Call, reply: Listed[StreamPublisher]) -> object:
+    """List the publishers that use the stream protocol."""
+    return _rows(call, reply.rows)
+
+
+@list_stream_consumers.route(
+    "GET /api/stream/consumers",
+    "GET /api/stream/consumers/{vhost}",
+    "GET /api/stream/consumers/{vhost}/{queue}",
+    "GET /api/stream/connections/{vhost}/{name}/consumers",
+)
+async def show_stream_consumers(call: Call, reply: Listed[StreamConsumer]) -> object:
+    """List the consumers that use the stream protocol."""
+    return _rows(call, reply.rows)
+
+
+@list_stream_tracking.route("GET /api/stream/{vhost}/{queue}/tracking")
+async def show_stream_tracking(call: Call, reply: Listed[Tracked]) -> Shown:
+    """Show the offsets that consumers have stored in a stream.
+
+    For each publisher that has a name, the response also contains the last publishing ID.
+    To get only the offsets, add `type=offset`. To get only the publishers, add `type=writer`.
+    """
+    wanted = call.query.get("type")
+    return {
+        f"{kind}s": {one.reference: one.value for one in reply.rows if one.type == kind}
+        for kind in ((wanted,) if wanted in {"offset", "writer"} else ("offset", "writer"))
+    }
+
+
+def _rows(call: Call, rows: Sequence[StreamPublisher | StreamConsumer]) -> object:
+    name, queue = call.path.get("name"), call.path.get("queue")
+    chosen = [
+        one for one in rows if name in {None, one.connection.name} and queue in {None, one.stream}
+    ]
+    return Rows(chosen, _shown, lambda one: one.stream)
+
+
+def _shown(row: StreamPublisher | StreamConsumer) -> Shown:
+    shown: Shown = msgspec.to_builtins(row)
+    shown["queue"] = {"name": shown.pop("stream"), "vhost": shown.pop("vhost")}
+    shown["connection_details"] = shown.pop("connection")
+    return shown

@@ -12,10 +12,12 @@ from leveret.catalog.commands import ClearTopicPermission, SetTopicPermission
 from leveret.catalog.model import TopicPermission
 
 from .changes import Outcome, change, changed, fresh_with
+from .http_call import Call, not_found
 from .operation import VirtualHost, Where, Word, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR
-from .users import check_patterns
+from .rows import Rows, one_of
+from .users import check_patterns, describe_users
 
 SUBJECT: Final = "Users and permissions"
 
@@ -105,6 +107,19 @@ async def list_topic_permissions(
     """
     await fresh_with(parts, vhost=vhost)
     return _seen(parts, lambda permission: vhost in {None, permission.vhost})
+
+
+@list_topic_permissions.route(
+    "GET /api/users/{user}/topic-permissions", "GET /api/topic-permissions/{vhost}/{user}"
+)
+async def list_topic_permissions_of_user(call: Call, user: str, vhost: str | None = None) -> object:
+    """List the topic permissions of a user, in all virtual hosts or in one."""
+    one_of(await call.ask(describe_users), user)
+    rows = await call.ask(list_topic_permissions, vhost=vhost)
+    own = [row for row in rows if row.user == user]
+    if not own and vhost is not None:
+        raise not_found()
+    return Rows(own)
 
 
 @operation(right=ADMINISTRATOR, columns=("vhost", "exchange", "write", "read"))

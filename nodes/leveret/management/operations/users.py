@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Final, Literal
@@ -17,9 +19,11 @@ from leveret.node.definitions.exporting import exported_users
 
 from .changes import Outcome, change, changed, fresh, fresh_with, no_user
 from .controls import ControlError
+from .http_call import Call, unless_gone
 from .operation import Secret, Terminal, VirtualHost, Where, operation
 from .parts import NodeParts
 from .rights import ADMINISTRATOR
+from .rows import Rows, Shown, one_of
 
 SUBJECT: Final = "Users and permissions"
 SALT_BYTES: Final = 16
@@ -118,6 +122,14 @@ async def put_user(
     return Outcome(outcome="created" if done.outcome == "created" else "changed")
 
 
+@operation(right=ADMINISTRATOR, http="GET /api/auth/hash_password/{password}")
+async def hash_password(parts: NodeParts, password: str) -> dict[str, str]:
+    """Hash a password, for the field `password_hash` of a user."""
+    salt = parts.random_bytes(4)
+    digest = hashlib.sha256(salt + password.encode()).digest()
+    return {"ok": base64.b64encode(salt + digest).decode()}
+
+
 @operation(right=ADMINISTRATOR, http="DELETE /api/users/{user}", said='user "{user}" is deleted')
 async def delete_user(parts: NodeParts, user: str) -> Outcome:
     """Delete USER and this user's permissions.
@@ -131,6 +143,14 @@ async def delete_user(parts: NodeParts, user: str) -> Outcome:
     if done.outcome == "absent":
         raise no_user(user)
     return Outcome(outcome="deleted")
+
+
+@delete_user.route("POST /api/users/bulk-delete")
+async def delete_users(call: Call) -> None:
+    """Delete several users. Request fields: `users`, a list of names."""
+    for user in (await call.body(dict[str, list[str]])).get("users", []):
+        with unless_gone():
+            await call.ask(delete_user, user=user)
 
 
 @operation(right=ADMINISTRATOR, said='the password of user "{user}" was changed')
@@ -228,6 +248,13 @@ async def describe_users(parts: NodeParts) -> list[dict[str, object]]:
     return exported_users(await fresh(parts))
 
 
+@describe_users.route("GET /api/users/without-permissions")
+async def list_without_permissions(call: Call, reply: list[Shown]) -> object:
+    """List the users who cannot use any virtual host."""
+    allowed = {one.user for one in await call.ask(list_permissions)}
+    return Rows([one for one in reply if one["name"] not in allowed])
+
+
 @operation(
     right=ADMINISTRATOR,
     http="PUT /api/permissions/{vhost}/{user}",
@@ -262,6 +289,13 @@ async def clear_permissions(parts: NodeParts, user: str, vhost: VirtualHost) -> 
     return Outcome(outcome="exists" if done.outcome == "absent" else "deleted")
 
 
+@clear_permissions.route("DELETE /api/permissions/{vhost}/{user}")
+async def delete_permission(call: Call, vhost: str, user: str) -> None:
+    """Remove all permissions of a user in a virtual host."""
+    one_of(await call.ask(list_permissions, vhost=vhost), user)
+    await call.ask(clear_permissions, user=user, vhost=vhost)
+
+
 @operation(
     right=ADMINISTRATOR,
     http=(
@@ -290,6 +324,13 @@ async def list_user_permissions(parts: NodeParts, user: str) -> list[PermissionS
     """
     await fresh_with(parts, user=user)
     return _seen(parts, lambda permission: permission.user == user)
+
+
+@list_user_permissions.route("GET /api/users/{user}/permissions")
+async def list_permissions_of_user(call: Call, user: str) -> object:
+    """List the permissions of a user."""
+    one_of(await call.ask(describe_users), user)
+    return Rows(await call.ask(list_user_permissions, user=user))
 
 
 def _seen(parts: NodeParts, is_asked: Callable[[Permission], bool]) -> list[PermissionSeen]:

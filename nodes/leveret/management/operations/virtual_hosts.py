@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from leveret.broker.arguments import QUEUE_TYPES
 from leveret.catalog.commands import AddVirtualHost, DeleteVirtualHost, UpdateVirtualHost
+from leveret.node.definitions.contents import tag_names
 
 from .changes import Outcome, change, fresh, no_vhost
 from .controls import ControlError
 from .global_parameters import keep_elsewhere
+from .http_call import Call
 from .operation import Option, VirtualHost, operation
 from .parts import NodeParts
+from .queues.listing import VirtualHostFill, count_messages
 from .rights import ADMINISTRATOR, InVirtualHosts
+from .rows import Rows, Shown, one_of
+from .users import set_permissions
 
 SUBJECT: Final = "Virtual hosts and limits"
 Description = Annotated[str | None, Option("What the virtual host is for.", metavar="TEXT")]
@@ -77,6 +82,37 @@ async def add_vhost(
         ),
     )
     return Outcome(outcome="exists" if done.outcome == "exists" else "created")
+
+
+@add_vhost.route("PUT /api/vhosts/{vhost}")
+async def put_vhost(
+    call: Call,
+    vhost: str,
+    description: str | None = None,
+    tags: str | list[str] | None = None,
+    default_queue_type: str | None = None,
+    *,
+    tracing: bool | None = None,
+) -> Outcome:
+    """Add or change a virtual host. If you add one, your user gets all permissions in it.
+
+    If you change one, the fields that you leave out keep their values.
+    """
+    metadata: dict[str, Any] = {
+        "vhost": vhost,
+        "description": description,
+        "tags": list(tag_names(tags)) if isinstance(tags, str) else tags,
+        "default_queue_type": default_queue_type,
+    }
+    done = await call.ask(add_vhost, **metadata)
+    if done.outcome == "exists":
+        await call.ask(update_vhost_metadata, **metadata)
+    else:
+        everything = dict.fromkeys(("configure", "write", "read"), ".*")
+        await call.ask(set_permissions, user=call.asker.user, vhost=vhost, **everything)
+    if tracing is not None:
+        await call.ask(trace_on if tracing else trace_off, vhost=vhost)
+    return done
 
 
 @operation(right=ADMINISTRATOR, said='virtual host "{vhost}" was changed')
@@ -209,6 +245,44 @@ async def list_vhosts(parts: NodeParts) -> list[VirtualHostSeen]:
         ),
         key=lambda seen: seen.name,
     )
+
+
+@list_vhosts.route("GET /api/vhosts")
+async def show_vhosts(call: Call, reply: list[VirtualHostSeen]) -> object:
+    """List virtual hosts."""
+    fills = {fill.vhost: fill for fill in await call.ask(count_messages)}
+    return Rows(reply, lambda vhost: _vhost(call, vhost, fills.get(vhost.name)))
+
+
+@list_vhosts.route("administrator GET /api/vhosts/{vhost}")
+async def show_vhost(call: Call, reply: list[VirtualHostSeen], vhost: str) -> Shown:
+    """Show a virtual host."""
+    found = one_of(reply, vhost)
+    fills = await call.ask(count_messages, vhost=vhost)
+    return _vhost(call, found, fills[0] if fills else None)
+
+
+def _vhost(call: Call, vhost: VirtualHostSeen, fill: VirtualHostFill | None) -> Shown:
+    ready, unacknowledged = 0, 0
+    if fill is not None:
+        ready, unacknowledged = fill.messages_ready, fill.messages_unacknowledged
+    up = {*call.parts.peers.up, call.parts.identity.node}
+    return {
+        "cluster_state": {
+            node.name: "running" if node.id in up else "stopped"
+            for node in call.parts.catalog.model.nodes()
+        },
+        "messages": ready + unacknowledged,
+        "messages_ready": ready,
+        "messages_unacknowledged": unacknowledged,
+        "name": vhost.name,
+        "description": vhost.description,
+        "tags": vhost.tags,
+        "default_queue_type": vhost.default_queue_type or "undefined",
+        "metadata": {"description": vhost.description, "tags": vhost.tags},
+        "tracing": vhost.tracing,
+        "protected_from_deletion": vhost.protected_from_deletion,
+    }
 
 
 def _check_type(queue_type: str | None) -> None:

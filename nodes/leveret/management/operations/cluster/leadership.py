@@ -17,6 +17,8 @@ from leveret.consensus.config import TRANSFER_LAG_MAX
 from leveret.management.operations.admin import Admin
 from leveret.management.operations.changes import change
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.http_call import Call, not_found
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.replies import (
@@ -71,6 +73,14 @@ async def cluster_transfer(parts: NodeParts, group: int, node: str) -> Transferr
             await _prefer(parts.admin, [number.number], None)
             raise
     return Transferred(group=number.number, before=leader, now=member.id)
+
+
+@cluster_transfer.route("POST /api/cluster/groups/{group}/leader")
+async def move_leader(call: Call, group: str, node: str) -> Transferred:
+    """Make a node the leader of a Raft group."""
+    if not is_whole_number(group):
+        raise not_found(f"the Raft group must be given as a number, not {group!r}")
+    return await call.ask(cluster_transfer, group=int(group), node=node)
 
 
 @operation(name="cluster copies")
@@ -130,6 +140,12 @@ async def cluster_rebalance(parts: NodeParts) -> Rebalanced:
         if leader is not None
     )
     return Rebalanced(moved=moved, failed=failed, leads=dict(sorted(leads.items())))
+
+
+@cluster_rebalance.route("POST /api/rebalance/queues")
+async def rebalance(call: Call) -> None:
+    """Spread the leaders of the queues over the nodes."""
+    await call.ask(cluster_rebalance)
 
 
 def spread(

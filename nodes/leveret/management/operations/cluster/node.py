@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import Final, Literal
 
 import msgspec
 import trio
+from cryptography import x509
 
 from leveret.amqp import codec
 from leveret.consensus import GroupStatus
 from leveret.management.operations.changes import Outcome
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.http_call import Call, HttpReply, bad_request
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.replies import GroupHere, MemberLag, NodeStatus, Phase
 from leveret.management.operations.rights import MANAGEMENT, MONITORING
+from leveret.management.operations.rows import Shown
 from leveret.node.configuration.units import WATERMARK
 from leveret.node.recent_log import LogEvent, recent_events
 from leveret.node.version import version
@@ -25,6 +31,10 @@ from leveret.transport import NodeId
 from .naming import find_member, no_room
 
 SUBJECT: Final = "Nodes and cluster"
+OK: Final[Shown] = {"status": "ok"}
+CHECKS: Final = "GET /api/health/checks"
+DAYS: Final = {"days": 1, "weeks": 7, "months": 30, "years": 365}
+DAY_MS: Final = 86_400_000
 
 
 @operation(right=MONITORING)
@@ -293,3 +303,135 @@ async def log_here(
         if not wanted or any(wanted in one.lower() for one in said):
             found.append(event)
     return found
+
+
+@alarms.route(f"{CHECKS}/alarms")
+async def check_alarms(_: Call, reply: list[AlarmSeen]) -> object:
+    """Check that no node has an alarm."""
+    return _alarms(reply, "the cluster")
+
+
+@alarms.route(f"{CHECKS}/local-alarms")
+async def check_local_alarms(call: Call, reply: list[AlarmSeen]) -> object:
+    """Check that this node has no alarm."""
+    own = call.parts.identity.name
+    return _alarms([alarm for alarm in reply if alarm.node == own], "this node")
+
+
+@health.route(f"anonymous {CHECKS}/is-in-service", f"anonymous {CHECKS}/ready-to-serve-clients")
+async def check_service(_: Call, reply: NodeHealth) -> object:
+    """Check that the node serves clients. This call is for load balancers, and needs no login."""
+    if reply.phase != "serving":
+        return _failed(f"the node is {reply.phase}")
+    if reply.is_disk_slow:
+        return _failed("the node's disk hangs or is very slow")
+    if not reply.has_majority:
+        return _failed("the node cannot reach a majority of the cluster's nodes")
+    return OK
+
+
+@health.route(f"anonymous {CHECKS}/below-node-connection-limit")
+async def check_connections(_: Call, reply: NodeHealth) -> object:
+    """Check that the node is below its connection limit. Needs no login."""
+    if reply.connections < reply.connections_max:
+        return OK
+    return _failed("node connection limit is reached")
+
+
+@health.route(f"{CHECKS}/node-is-quorum-critical")
+async def check_quorum(_: Call, reply: NodeHealth) -> object:
+    """Check that every queue would still have a majority of its replicas without this node."""
+    critical = reply.critical_groups
+    if not critical:
+        return OK
+    return _failed(
+        "There are queues that would lose their quorum if the target node is shut down",
+        groups=critical,
+    )
+
+
+@health.route(f"{CHECKS}/port-listener/{{port}}")
+async def check_port(_: Call, reply: NodeHealth, port: str) -> object:
+    """Check that the node listens on a port."""
+    if not is_whole_number(port):
+        raise bad_request(f"{port[:40]!r} is not a port number")
+    ports = [int(address.rpartition(":")[2]) for _, address in addresses_of(reply)]
+    if int(port) in ports:
+        return OK | {"port": int(port)}
+    return _failed("No active listener", missing=int(port), ports=ports)
+
+
+@health.route(f"{CHECKS}/protocol-listener/{{protocols}}")
+async def check_protocols(_: Call, reply: NodeHealth, protocols: str) -> object:
+    """Check that the node speaks these protocols, for example `amqp,mqtt`."""
+    known = {protocol for protocol, _ in addresses_of(reply)}
+    wanted = {one.strip().lower() for one in protocols.split(",")}
+    wanted = {{"amqp091": "amqp", "amqps": "amqp/ssl"}.get(one, one) for one in wanted}
+    if wanted <= known:
+        return OK
+    missing = sorted(wanted - known)
+    return _failed("No active listener", missing=missing, protocols=sorted(known))
+
+
+@operation(right=MANAGEMENT)
+async def certificate_expiry(parts: NodeParts) -> datetime | None:
+    """Return when the node's TLS certificate expires, or None if the node has none."""
+    path = parts.config.amqp.tls_certificate
+    if path is None:
+        return None
+    certificate = x509.load_pem_x509_certificate(await parts.in_thread(path.read_bytes))
+    return certificate.not_valid_after_utc
+
+
+@certificate_expiry.route(f"{CHECKS}/certificate-expiration/{{within}}/{{unit}}")
+async def check_certificate(call: Call, within: str, unit: str) -> object:
+    """Check that the node's TLS certificate won't expire within a period such as `1/months`."""
+    days = DAYS.get(unit.lower())
+    if days is None or not is_whole_number(within):
+        raise bad_request(
+            "the URL must end with a time span in the form /NUMBER/UNIT, such as /3/months. The "
+            f"units are: {', '.join(DAYS)}"
+        )
+    until = await call.ask(certificate_expiry)
+    if until is None:
+        return OK
+    left_ms = until.timestamp() * 1000 - call.parts.directory.now_ms()
+    if left_ms > int(within) * days * DAY_MS:
+        return OK
+    expired = {"certfile_expires_on": until.isoformat(sep=" ", timespec="seconds")}
+    return _failed("Certificates expiring", expired=[expired])
+
+
+@alarms.route(
+    "GET /api/healthchecks/node",
+    "GET /api/healthchecks/node/{name}",
+    f"{CHECKS}/virtual-hosts",
+    f"{CHECKS}/reached-target-cluster-size",
+    f"{CHECKS}/metadata-store/initialized",
+    f"{CHECKS}/metadata-store/initialized/with-data",
+)
+async def check_by_asking(call: Call) -> Shown:
+    """Check that the node answers."""
+    await call.ask(alarms)
+    return OK
+
+
+def _alarms(raised: Sequence[AlarmSeen], where: str) -> object:
+    if not raised:
+        return OK
+    rows = [{"node": alarm.node, "resource": alarm.reason} for alarm in raised]
+    return _failed(f"There are alarms in effect in {where}", alarms=rows)
+
+
+def _failed(reason: str, **facts: object) -> HttpReply:
+    return HttpReply(503, {"status": "failed", "reason": reason, **facts})
+
+
+def addresses_of(node: NodeStatus | NodeHealth) -> Iterator[tuple[str, str]]:
+    """Yield the protocols that a node speaks, each with an address."""
+    for protocol in ("amqp", "mqtt", "stomp", "stream"):
+        yield from ((protocol, address) for address in getattr(node, protocol))
+        yield from ((f"{protocol}/ssl", address) for address in getattr(node, f"{protocol}_tls"))
+    for url in node.management:
+        scheme, _, address = url.partition("://")
+        yield scheme, address.strip("/")

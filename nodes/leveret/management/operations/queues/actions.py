@@ -20,9 +20,11 @@ from leveret.broker.queues.actions.moving import (
 )
 from leveret.broker.queues.actions.operating import CANCEL_MAX, Busy, CancelDelayed, Discard, Pause
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.http_call import Call, bad_request
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.operation import Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
-from leveret.management.operations.rights import OnQueues
+from leveret.management.operations.rights import OnQueues, check_tag
 from leveret.node.definitions.plain_tables import plain_arguments
 
 from .leaders import act_here, ask_leader, find_queue
@@ -98,6 +100,16 @@ async def resume_queue(parts: NodeParts, vhost: VirtualHost, queue: str) -> Paus
     return await ask_leader(parts, found, pause_queue_here, is_paused=False)
 
 
+@pause_queue.route("POST /api/queues/{vhost}/{queue}/actions")
+async def act_on_queue(call: Call, vhost: str, queue: str, action: str) -> None:
+    """Stop (`pause`) or start (`resume`) the deliveries of a queue."""
+    if action not in {"pause", "resume"}:
+        # RabbitMQ had `sync` for mirrored queues, for administrators, and knows it no more.
+        check_tag(call.asker, "administrator")
+        raise bad_request(["unknown", action])
+    await call.ask(pause_queue if action == "pause" else resume_queue, vhost=vhost, queue=queue)
+
+
 @operation(name="node pause_queue")
 async def pause_queue_here(parts: NodeParts, uid: int, *, is_paused: bool) -> PauseDone:
     """Pause a queue that this node leads, or let it go on."""
@@ -133,6 +145,16 @@ async def cancel_delayed(
             remedy="see `leveret ctl list_delayed`",
         )
     return Cancelled(messages=total)
+
+
+@cancel_delayed.route("DELETE /api/queues/{vhost}/{queue}/delayed/{sequence}")
+async def delete_delayed(call: Call, vhost: str, queue: str, sequence: str) -> None:
+    """Delete a delayed message before it is due."""
+    if not is_whole_number(sequence):
+        raise bad_request(
+            f"the sequence number of a message must be a whole number, not {sequence!r}"
+        )
+    await call.ask(cancel_delayed, vhost=vhost, queue=queue, sequence=int(sequence))
 
 
 @cancel_delayed.command(
@@ -267,6 +289,39 @@ async def move_messages(
         if told.end != "done":
             return Moved(messages=total, end=told.end)
     return Moved(messages=total, end="done")
+
+
+@move_messages.route("POST /api/queues/{vhost}/{queue}/move")
+async def move(
+    call: Call,
+    vhost: str,
+    queue: str,
+    destination: str,
+    count: int | None = None,
+    origin: str | None = None,
+    after: int = 0,
+    sequences: list[int] | None = None,
+) -> Moved:
+    """Move messages to another queue, keeping their order.
+
+    The fields are [explained below](#move-messages).
+    """
+    if count is None:
+        if sequences is None:
+            raise bad_request(
+                "the field 'count' is missing; set it to the maximum number of messages to move"
+            )
+        count = len(sequences)
+    return await call.ask(
+        move_messages,
+        vhost=vhost,
+        source=queue,
+        destination=destination,
+        count=count,
+        origin=origin,
+        after=after,
+        sequences=sequences,
+    )
 
 
 @move_messages.command(

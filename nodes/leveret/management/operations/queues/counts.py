@@ -12,10 +12,10 @@ from leveret.actors import tell
 from leveret.broker.queues.messages import Count, QueueFailed, QueueGone
 from leveret.broker.queues.protocol import QueueCounts
 from leveret.catalog.model import Model, Queue
-from leveret.management.operations.long_lists import ROWS_AT_ONCE, shaped
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import MONITORING
+from leveret.management.operations.rows import ROWS_AT_ONCE, shaped
 
 E = TypeVar("E")
 

@@ -14,12 +14,14 @@ from leveret.broker.routing.explaining import explain
 from leveret.broker.routing.router import Routers
 from leveret.catalog.model import Exchange, Model
 from leveret.management.operations.changes import fresh_with
-from leveret.management.operations.long_lists import ROWS_AT_ONCE
+from leveret.management.operations.http_call import Call
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import IN_VHOSTS
+from leveret.management.operations.rows import PAGE_SIZE, ROWS_AT_ONCE, Shown
 
 from .counts import queues_of
+from .listing import QueueNamed, describe_queues
 
 SOURCES_MAX: Final = 10
 """Named of each."""
@@ -60,6 +62,21 @@ async def list_graves(parts: NodeParts, vhost: str | None = None) -> list[Grave]
         Grave(vhost=where, queue=name, sources=sorted(sources))
         for (where, name), sources in sorted(graves.items())
         if model.queue(where, name) is not None
+    ]
+
+
+@list_graves.route("GET /api/dead-letters", "GET /api/dead-letters/{vhost}")
+async def show_graves(call: Call, reply: list[Grave]) -> list[Shown]:
+    """List the queues that contain dead letters. The queue with the most messages comes first.
+
+    The field `dead_letters_of` names the queues that the messages came from.
+    """
+    sources = {(grave.vhost, grave.queue): grave.sources for grave in reply}
+    queues = await describe_queues(call, [QueueNamed(*place) for place in sorted(sources)])
+    queues.sort(key=lambda queue: -queue.get("messages", 0))
+    return [
+        queue | {"dead_letters_of": sources[queue["vhost"], queue["name"]]}
+        for queue in queues[:PAGE_SIZE]
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from heapq import nsmallest
 from typing import Final
 
@@ -12,19 +13,23 @@ from leveret.broker.queues.actions.peeking import PEEK_MAX, Waiting
 from leveret.catalog.model import Queue
 from leveret.management.operations.cluster_wide import ask_each
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.long_lists import ROWS_AT_ONCE
+from leveret.management.operations.http_call import Call
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.replies import Listed
 from leveret.management.operations.rights import InReadableQueues
+from leveret.management.operations.rows import ROWS_AT_ONCE, Shown
 
 from .counts import queues_of
 from .leaders import act_here
-from .messages import MessageSeen, peek_here
+from .messages import MessageSeen, list_delayed, peek_here
 
 TELL_WITHIN_S: Final = 3.0
 LOOK_WITHIN_S: Final = 2.0
 """A queue that has not told by then is left out: its leader changes."""
+DELAYED_SHOWN: Final = 100
+DELAYED_ASKED: Final = 10
+"""Queues that are asked once more."""
 
 
 class QueueWaiting(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +58,32 @@ async def list_waiting(
         rows=[row for listed in told.values() for row in listed.rows],
         silent=sorted({*silent, *(name for listed in told.values() for name in listed.silent)}),
     )
+
+
+@list_waiting.route("GET /api/delayed", "GET /api/delayed/{vhost}", count=DELAYED_SHOWN)
+async def show_delayed(call: Call, reply: Listed[QueueWaiting]) -> Shown:
+    """Show the 100 delayed messages that are due next."""
+    # The first ones were chosen among all queues, also those that the caller does not see.
+    unknown = [row for row in reply.rows if not row.first]
+    firsts = {(row.vhost, row.queue): row.first for row in reply.rows}
+    if sum(map(len, firsts.values())) < DELAYED_SHOWN:
+        for row in unknown[:DELAYED_ASKED]:
+            with suppress(ControlError):  # it is gone, or changes its leader
+                firsts[row.vhost, row.queue] = await call.ask(
+                    list_delayed, vhost=row.vhost, queue=row.queue
+                )
+    items = [
+        {"vhost": vhost, "queue": queue, **msgspec.to_builtins(message)}
+        for (vhost, queue), first in firsts.items()
+        for message in first
+    ]
+    items.sort(key=lambda item: (item["due_at_ms"] or 0, item["queue"], item["sequence"]))
+    return {
+        "messages": sum(row.messages for row in reply.rows),
+        "queues": len(reply.rows),
+        "items": items[:DELAYED_SHOWN],
+        "silent": reply.silent,
+    }
 
 
 @operation(name="node list_waiting")

@@ -6,7 +6,7 @@ import base64
 import codecs
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -18,6 +18,8 @@ from leveret.amqp.properties import Properties
 from leveret.broker.queues.actions.peeking import PEEK_MAX, Peek, Peeked, Place
 from leveret.management.operations.admin import Admin
 from leveret.management.operations.controls import ControlError
+from leveret.management.operations.http_call import Call, bad_request
+from leveret.management.operations.numbers import is_whole_number
 from leveret.management.operations.operation import Option, Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.rights import OnQueues
@@ -133,6 +135,19 @@ async def peek(
       leveret ctl peek -p shop orders --offset 1000 --count 1 --body 4096 --json
     """
     return await _peek(parts, vhost, queue, offset, count, body_bytes, only_delayed=False)
+
+
+@peek.route("GET /api/queues/{vhost}/{queue}/peek")
+async def show_messages(call: Call, vhost: str, queue: str) -> list[MessageSeen]:
+    """Show messages without changing them. Parameters: `offset`, `count`, `body_bytes`."""
+    numbers: dict[str, Any] = {}
+    for name in ("offset", "count", "body_bytes"):
+        text = call.query.get(name)
+        if text is not None:
+            if not is_whole_number(text.strip()):
+                raise bad_request(f"{name} must be a number, not {text!r}")
+            numbers[name] = int(text)
+    return await call.ask(peek, vhost=vhost, queue=queue, **numbers)
 
 
 @operation(right=OnQueues(queue="read"))

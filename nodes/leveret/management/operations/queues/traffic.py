@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -10,12 +11,13 @@ import msgspec
 
 from leveret.catalog.model import Queue
 from leveret.management.operations.cluster_wide import ask_each
-from leveret.management.operations.long_lists import shaped
+from leveret.management.operations.http_call import Call
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queue_pasts import Past, Sample
 from leveret.management.operations.rates import PAST_EVERY_MS, PAST_MAX
 from leveret.management.operations.rights import IN_VHOSTS
+from leveret.management.operations.rows import Shown, shaped
 
 from .counts import queues_of
 from .leaders import find_queue
@@ -117,6 +119,30 @@ async def queue_past(parts: NodeParts, vhost: str, queue: str) -> PastOfQueue:
     slots = range(max(min(first, last), last - PAST_MAX + 1), last + 1)
     of_nodes = [_filled(past, slots) for past in pasts]
     return PastOfQueue(last, [_together(samples) for samples in zip(*of_nodes, strict=True)])
+
+
+@queue_past.route("GET /api/queues/{vhost}/{queue}/history")
+async def show_queue_past(_: Call, reply: PastOfQueue) -> Shown:
+    """Show a queue's message statistics for the last 15 minutes.
+
+    The format is the same as for the whole cluster (`GET /history`).
+    """
+    samples, every_s = reply.samples, PAST_EVERY_MS / 1000
+
+    def grown(name: str) -> list[float]:
+        counts = [max(getattr(one, name), 0) for one in samples]
+        return [max(after - before, 0) / every_s for before, after in pairwise(counts)]
+
+    first = reply.last_slot - len(samples) + 2
+    return {
+        "every_ms": PAST_EVERY_MS,
+        "times_ms": [slot * PAST_EVERY_MS for slot in range(first, reply.last_slot + 1)],
+        "published": grown("arrived"),
+        "delivered": grown("delivered"),
+        "acknowledged": grown("acknowledged"),
+        "ready": [one.ready for one in samples[1:]],
+        "unacknowledged": [one.unacknowledged for one in samples[1:]],
+    }
 
 
 def _filled(past: Past, slots: range) -> list[Sample]:

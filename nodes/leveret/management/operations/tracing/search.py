@@ -14,11 +14,11 @@ from leveret.broker.queues.actions.criteria import Criteria, Matcher
 from leveret.broker.queues.actions.peeking import PEEK_BYTES_MAX, PEEK_MAX, Peeked
 from leveret.broker.queues.actions.searching import Search
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.entities import list_queues
 from leveret.management.operations.operation import Option, Terminal, VirtualHost, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.actions import discard_messages_here, move_messages_here
 from leveret.management.operations.queues.leaders import act_here, ask_leader, find_queue
+from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageSeen, with_holders
 from leveret.management.operations.rights import OnQueues
 from leveret.node.configuration.units import SECONDS, SIZE

@@ -20,8 +20,7 @@ from leveret.management.operations.controls import ControlError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.leaders import act_here, ask_leader
-
-from .rights import OnRun
+from leveret.management.operations.rights import OnRun
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.lead import Lead

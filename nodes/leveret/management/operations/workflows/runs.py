@@ -17,14 +17,13 @@ from leveret.histories import records
 from leveret.histories.timeline import Event, reason_in, timeline
 from leveret.management.operations.changes import fresh_with
 from leveret.management.operations.controls import ControlError
-from leveret.management.operations.long_lists import ROWS_AT_ONCE
 from leveret.management.operations.operation import Option, Terminal, VirtualHost, Word, operation
 from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.leaders import ask_actor
-from leveret.management.operations.rights import InReadableQueues
+from leveret.management.operations.rights import InReadableQueues, OnRun
+from leveret.management.operations.rows import ROWS_AT_ONCE
 
 from .reading import find_run, history_of, read
-from .rights import OnRun
 
 SUBJECT: Final = "Workflows"
 OPEN: Final = "open"

@@ -22,9 +22,9 @@ from leveret.histories.timeline import reason_in
 from leveret.management.operations.controls import ControlError
 from leveret.management.operations.operation import Json, Option, VirtualHost, Word, operation
 from leveret.management.operations.parts import NodeParts
+from leveret.management.operations.rights import OnRun
 
 from .reading import SHOWN_BYTES, find_run, history_of, read
-from .rights import OnRun
 from .runs import state_of
 
 SUBJECT: Final = "Workflows"

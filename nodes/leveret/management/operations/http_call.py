@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import codecs
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from types import MappingProxyType
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, cast
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
 
 from leveret.actors import Pacer, paced
-from leveret.management.operations.controls import Asker, ControlError, Controls, ErrorKind, encode
-from leveret.management.operations.operation import Operation
-from leveret.management.operations.parts import NodeParts
+
+from .controls import Asker, ControlError, Controls
+from .operation import Operation
+from .parts import NodeParts
+
+if TYPE_CHECKING:  # Starlette is slow to import, and `leveret ctl` loads this module
+    from starlette.requests import Request
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -58,13 +59,6 @@ class CallError(Exception):
         self.remedy = remedy
         self.headers = headers
 
-    def answer(self) -> Response:
-        """Return what the caller reads."""
-        body = {"error": self.error, "reason": self.reason}
-        if self.remedy:
-            body["remedy"] = self.remedy
-        return answer_json(body, self.status, self.headers)
-
 
 def not_found(reason: str = "Not Found") -> CallError:
     """Return the error about something that is not there."""
@@ -74,6 +68,14 @@ def not_found(reason: str = "Not Found") -> CallError:
 def bad_request(reason: object) -> CallError:
     """Return the error about input that cannot be used."""
     return CallError(400, "bad_request", reason)
+
+
+class HttpReply(NamedTuple):
+    """A response with its own status. The body is sent as JSON, unless it is None."""
+
+    status: int
+    body: object = None
+    headers: Mapping[str, str] | None = None
 
 
 class Call:
@@ -214,37 +216,3 @@ async def check_values(text: bytes, values_max: int = VALUES_MAX) -> None:
         if digits > (digits_max := DIGITS_PER_VALUE * values_max):
             reason = f"the numbers in this request can have at most {digits_max} digits in all"
             raise CallError(413, "payload_too_large", reason)
-
-
-def answer_json(
-    body: object, status: int = 200, headers: Mapping[str, str] | None = None
-) -> Response:
-    """Return a response with JSON."""
-    return Response(encode(body), status, headers, media_type="application/json")
-
-
-def takes_json(accept: str) -> bool:
-    """Say whether a caller with this header reads JSON; an empty one says nothing."""
-    for wanted in accept.split(","):
-        kind, *options = (part.strip().lower() for part in wanted.split(";"))
-        is_json = kind in {"application/json", "application/*", "*/*", "*"}
-        if is_json and not any(re.fullmatch(r"q\s*=\s*0(\.0*)?", one) for one in options):
-            return True
-    return not accept.strip()
-
-
-_STATUS: Final[dict[ErrorKind, tuple[int, str]]] = {
-    "malformed": (400, "bad_request"),
-    "refused": (400, "bad_request"),
-    "not_found": (404, "Object Not Found"),
-    "forbidden": (401, "not_authorised"),
-    "unavailable": (503, "unavailable"),
-    "timeout": (503, "timeout"),
-    "internal": (500, "internal_server_error"),
-}
-
-
-def told(error: ControlError) -> CallError:
-    """Return what a caller reads of an error of the node."""
-    status, name = _STATUS[error.kind]
-    return CallError(status, name, error.text, remedy=error.remedy)

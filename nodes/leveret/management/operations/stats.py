@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from leveret.management.http.paging import Shown
-from leveret.management.http.request import bad_request
-from leveret.management.operations.numbers import is_whole_number
-from leveret.management.operations.rates import PAST_EVERY_MS
+from .http_call import bad_request
+from .numbers import is_whole_number
+from .rates import PAST_EVERY_MS
+from .rows import Shown
 
 DELIVERIES: Final[Mapping[str, tuple[str, ...]]] = {
     "ack": ("acknowledged",),
