@@ -85,6 +85,21 @@ def test_who_leaves_stays_until_a_newcomer_has_all_it_holds() -> None:
     run(1, main, nodes=2)
 
 
+def test_a_removal_right_after_a_join_waits_for_the_replicas_of_the_newcomer() -> None:
+    async def main(world: World) -> None:
+        world.start()
+        assert await until(lambda: world.are_serving, within_s=20)
+        one, two, three = world.nodes
+        new = world.add_host(one)
+        assert await until(lambda: world.replicas(new) is not None, within_s=20)
+        assert await remove_node(world, three, (one,))
+
+        voters = [group.configuration.voters for group in world.replicas(one).groups]
+        assert {(one, two, new)} == {tuple(sorted(known)) for known in voters}
+
+    run(1, main)
+
+
 @pytest.mark.parametrize(("nodes", "snapshot_entries"), [(2, 20), (2, 10_000), (3, 20)])
 def test_a_node_goes_on_alone_with_what_it_has_and_others_join_it(
     nodes: int, snapshot_entries: int

@@ -246,7 +246,7 @@ class Replicas:
         learners = {} if group or not voters else {n: desired[n] for n in desired.keys() - voters}
         leaving, placed = self.leaving, self._placed(group)
         # Where somebody else can take its place, the catalog will say so: nothing goes before.
-        if not placed or not desired.keys() - leaving - set(placed):
+        if not desired.keys() - leaving - set(placed or voters):
             for node in leaving & voters.keys():
                 learners[node] = voters.pop(node)
         return Configuration(voters, learners)
