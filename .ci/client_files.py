@@ -15,6 +15,7 @@ MODULES = (
     *(f"cli/{name}.py" for name in ("__init__", "exits", "figures", "main", "reloading", "say")),
     *(f"cli/local/{name}.py" for name in ("__init__", "terminal")),
     *(f"node/{name}.py" for name in ("__init__", "logs", "version", "visible")),
+    "testing/__init__.py",  # to say what is missing
 )
 
 

@@ -206,6 +206,8 @@ def test_the_client_package_runs_the_readme_and_sends_without_the_modules_of_uni
         installed.run("leveret", command, "--help", folder=tmp_path)
     refused = installed.run("leveret", "node", folder=tmp_path, code=2).stderr
     assert refused.startswith("leveret: `leveret node` needs the broker, which is missing.")
+    refused = installed.run("python", "-c", "import leveret.testing", folder=tmp_path, code=1)
+    assert "Install the full package" in refused.stderr
     worker = WITHOUT_UNIX + "from leveret.cli.main import main; main()"
     refused = installed.run("python", "-c", worker, "worker", folder=tmp_path, code=2).stderr
     assert "On Windows, run it in WSL" in refused

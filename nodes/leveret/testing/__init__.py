@@ -8,7 +8,16 @@
 fixtures. See docs/guides/testing.md.
 """
 
-from leveret.node.definitions import DefinitionsError
+try:
+    from leveret.node.definitions import DefinitionsError
+except ModuleNotFoundError as error:
+    if error.name != "leveret.node.definitions":
+        raise
+    raise ModuleNotFoundError(
+        "leveret.testing needs the broker, which the package leveret-client doesn't contain. "
+        "Install the full package: run `pip install .` in a checkout of Leveret",
+        name=__name__,
+    ) from None
 
 from .brokers import Broker, Cluster, broker, cluster
 
