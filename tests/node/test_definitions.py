@@ -178,7 +178,7 @@ def test_an_export_of_rabbitmq_is_taken_over_but_for_what_is_named() -> None:
     }
 
 
-def test_what_the_catalog_exports_makes_an_equal_catalog() -> None:
+async def test_what_the_catalog_exports_makes_an_equal_catalog() -> None:
     machine, again = CatalogMachine(), CatalogMachine()
     guest = PasswordHash("sha256", bytes(4), bytes(32))
     for one in (machine, again):
@@ -196,17 +196,17 @@ def test_what_the_catalog_exports_makes_an_equal_catalog() -> None:
     mine = DeclareQueue("/", "mine", False, True, False, b"", 1, 2, 7)
     machine.apply(1, 0, encode(mine), 0)
 
-    export = exported(machine.model, rabbitmq_version="3.10.8", version="1")
+    export = await exported(machine.model, rabbitmq_version="3.10.8", version="1")
     definitions, left_out = decode_definitions(json.dumps(export).encode(), "export")
     for command in definitions.commands(START):
         again.apply(1, 0, encode(command), 0)
 
     assert [] == left_out
-    assert export == exported(again.model, rabbitmq_version="3.10.8", version="1")
+    assert export == await exported(again.model, rabbitmq_version="3.10.8", version="1")
     assert again.model.queue("/", "mine") is None
 
 
-def test_octets_that_are_no_text_survive_an_export() -> None:
+async def test_octets_that_are_no_text_survive_an_export() -> None:
     arguments: dict[str, Value] = {"x-owner": "Jos\udce9", "caf\udce9": ["\udcff"], "x-of": "José"}
     machine = CatalogMachine()
     for command in (
@@ -216,7 +216,9 @@ def test_octets_that_are_no_text_survive_an_export() -> None:
     ):
         machine.apply(1, 0, encode(command), 0)
 
-    export = msgspec.json.encode(exported(machine.model, rabbitmq_version="3.10.8", version="1"))
+    export = msgspec.json.encode(
+        await exported(machine.model, rabbitmq_version="3.10.8", version="1")
+    )
     definitions, _ = decode_definitions(export, "export")
     (queue,) = (one for one in definitions.commands(START) if isinstance(one, DeclareQueue))
 

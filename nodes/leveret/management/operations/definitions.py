@@ -58,10 +58,10 @@ async def export_definitions(parts: NodeParts, vhost: str | None = None) -> dict
     model = await fresh(parts)
     versions = {"rabbitmq_version": parts.config.amqp.server_version, "version": version()}
     if vhost is None:
-        return exported(model, **versions)
+        return await exported(model, **versions)
     if model.vhost(vhost) is None:
         raise no_vhost(vhost)
-    return exported_of(model, vhost, **versions)
+    return await exported_of(model, vhost, **versions)
 
 
 @export_definitions.route(
