@@ -28,8 +28,8 @@ def count_successes(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> 
     """Record each call in which a fast path accepts its input."""
     successes, original = [], getattr(owner, name)
 
-    def recording(*arguments):
-        is_accepted = original(*arguments)
+    def recording(*arguments, **named):
+        is_accepted = original(*arguments, **named)
         successes.extend([True] * is_accepted)
         return is_accepted
 

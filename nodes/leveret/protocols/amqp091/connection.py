@@ -155,25 +155,17 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             self._fail(error)
             return
         self._channels[channel].publishing.write_confirms()
-        self._write_failure(channel, error, self._encode_close(spec.ChannelClose, channel, error))
-
-    def on_connection_error(self, error: errors.AmqpError) -> None:
-        """Write connection.close."""
-        self._write_failure(0, error, self._encode_close(spec.ConnectionClose, 0, error))
-
-    def _encode_close(
-        self,
-        kind: type[spec.ChannelClose | spec.ConnectionClose],
-        channel: int,
-        error: errors.AmqpError,
-    ) -> bytes:
-        close = kind(
+        close = spec.ChannelClose(
             reply_code=error.reply_code,
             reply_text=error.reply_text,
             class_id=error.class_id,
             method_id=error.method_id,
         )
-        return self._protocol.send_method(channel, close)
+        self._write_failure(channel, error, self._protocol.send_method(channel, close))
+
+    def on_connection_error(self, error: errors.AmqpError) -> None:
+        """Write connection.close."""
+        self._write_failure(0, error, self._protocol.fail(error))
 
     def _write_failure(self, channel: int, error: Exception, close_frame: bytes) -> None:
         """Close a channel because of `error`. Channel 0 stands for the connection."""
