@@ -129,7 +129,6 @@ class DirectChannel(Actor[object]):
             user=user,
             vhost=vhost,
             heartbeat_s=0,
-            capabilities={},
             protocol="HTTP",
         )
         self.rights = Rights(self.services, self.session)
