@@ -477,7 +477,7 @@ async def test_charts_of_a_queue_begin_before_its_page_was_opened(driver) -> Non
     # At the first look, the page adds one sample of its own to what the queue's leader remembers.
     columns = """
         const done = arguments[0];
-        import('./live.js').then(({ remember }) => done(remember('backlog /%2F/orders', [4, 0])));
+        import('./live.js').then((live) => done(live.recordSample('backlog /%2F/orders', [4, 0])));
     """
 
     remembered = """
@@ -525,10 +525,10 @@ async def test_a_queue_is_not_called_empty_while_its_leader_does_not_answer(driv
 async def test_charts_draw_no_line_over_a_time_in_which_nobody_looked(driver) -> None:
     look = """
         const done = arguments[0], clock = Date.now;
-        import('./live.js').then(({ remember }) => {
-            for (const s of [1, 3, 60, 62]) { Date.now = () => s * 1000; remember('gap', [s]); }
+        import('./live.js').then(({ recordSample }) => {
+            for (const s of [1, 3, 60, 62]) { Date.now = () => s * 1000; recordSample('gap', [s]); }
             Date.now = clock;
-            done(remember('gap', [0]).map((column) => column.slice(0, 5)));
+            done(recordSample('gap', [0]).map((column) => column.slice(0, 5)));
         });
     """
 

@@ -1,17 +1,17 @@
-// Calls of the HTTP API in the session of this browser.
+// Calls the HTTP API with this browser's session.
 
-import { read, text, written } from "./values.js";
+import { parseJson, toJson, toText } from "./values.js";
 
-let token = "";
+let csrfToken = "";
 
-/** Who is logged in. */
+/** The name of the logged-in user. */
 export let userName = "";
 
-/** The API's reasons are RabbitMQ's, for programs that know them. This is how people say it. */
-const PLAIN = [
+/** The API uses RabbitMQ's error texts, which programs rely on. These rules reword them for people. */
+const ERROR_REWRITES = [
   [/^Validation failed\s+/, ""],
-  [/^\[\{(<<".*)\}\] are not recognised policy settings$/s, (_, all) => {
-    const names = [...all.matchAll(/(?:^|\},\{)<<"(.*?)">>,/gs)].map(([, name]) => `“${name}”`);
+  [/^\[\{(<<".*)\}\] are not recognised policy settings$/s, (_, settings) => {
+    const names = [...settings.matchAll(/(?:^|\},\{)<<"(.*?)">>,/gs)].map(([, name]) => `“${name}”`);
     return `There is no setting ${names.join(" or ")}; please check the spelling`;
   }],
   [/<<"(.*?)">>/gs, "“$1”"],
@@ -26,59 +26,59 @@ const PLAIN = [
   [/^no (queue|exchange) ['"](.*)['"] in (?:vhost|virtual host) .*$/s, "There is no $1 “$2”"],
 ];
 
-/** Text as a sentence, unless it begins with the name of something. */
-const sentence = (words) => words.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase()).replace(/(?<![.!?…])$/, ".");
+/** Add a full stop, and capitalize the first word unless it looks like an identifier. */
+const toSentence = (message) => message.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase()).replace(/(?<![.!?…])$/, ".");
 
-/** Why a call was refused. */
+/** An error response of the API. */
 export class ApiError extends Error {
-  constructor(status, answer) {
-    const reason = text(answer?.reason ?? `The node answered with status ${status}`);
-    super(sentence(PLAIN.reduce((words, [found, plain]) => words.replace(found, plain), reason)));
+  constructor(status, body) {
+    const reason = toText(body?.reason ?? `The node answered with status ${status}`);
+    super(toSentence(ERROR_REWRITES.reduce((message, [pattern, replacement]) => message.replace(pattern, replacement), reason)));
     this.status = status;
-    // What to do on a command line is no help in a browser.
-    this.remedy = answer?.remedy && !answer.remedy.includes("leveret ctl") ? sentence(answer.remedy) : "";
+    // A remedy that needs the command line doesn't help in a browser.
+    this.remedy = body?.remedy && !body.remedy.includes("leveret ctl") ? toSentence(body.remedy) : "";
   }
 }
 
-/** A path below /api. Names may have any character; the default exchange is called amq.default there. */
-export const path = (...names) => names.map((name) => `/${encodeURIComponent(name)}`).join("");
-export const exchangeName = (name) => name || "amq.default";
+/** Join names into a path below /api, escaping each name. */
+export const encodePath = (...names) => names.map((name) => `/${encodeURIComponent(name)}`).join("");
+export const exchangePathName = (name) => name || "amq.default";
 
-/** Call the API; gives the text that it answers. body: text, too, or nothing. */
-export async function ask(method, place, body, headers = {}) {
-  let answer;
+/** Send a request to the API and return the response as text. `body` is a string or undefined. */
+export async function requestText(method, apiPath, body, headers = {}) {
+  let response;
   try {
-    answer = await fetch(`api${place}`, {
+    response = await fetch(`api${apiPath}`, {
       method,
-      headers: { "x-csrf-token": token, "content-type": "application/json", ...headers },
+      headers: { "x-csrf-token": csrfToken, "content-type": "application/json", ...headers },
       body,
     });
   } catch {
     throw new Error("This node does not answer. Is it running?");
   }
-  const said = await answer.text();
-  if (answer.ok) return said;
+  const responseText = await response.text();
+  if (response.ok) return responseText;
   let reason = null;
   try {
-    reason = read(said);
+    reason = parseJson(responseText);
   } catch {
-    // A proxy answered in place of the API; its status says enough.
+    // The response came from a proxy, not from the API, so only its status is reported.
   }
-  throw new ApiError(answer.status, reason);
+  throw new ApiError(response.status, reason);
 }
 
-/** Call the API with a value, and get one. */
-export async function call(method, place, body, headers) {
-  const said = await ask(method, place, body === undefined ? undefined : written(body), headers);
-  return said ? read(said) : null;
+/** Send `body` to the API as JSON and return the parsed response. */
+export async function request(method, apiPath, body, headers) {
+  const responseText = await requestText(method, apiPath, body === undefined ? undefined : toJson(body), headers);
+  return responseText ? parseJson(responseText) : null;
 }
 
-export const get = (place) => call("GET", place);
+export const get = (apiPath) => request("GET", apiPath);
 
-/** The user of this browser's session, or null. */
-export async function whoIsHere() {
+/** Return this browser's session, or null if nobody is logged in. */
+export async function fetchSession() {
   try {
-    return begin(await get("/login"));
+    return startSession(await get("/login"));
   } catch (error) {
     if (error.status === 401) return null;
     throw error;
@@ -86,12 +86,12 @@ export async function whoIsHere() {
 }
 
 export const logIn = async (username, password) =>
-  begin(await call("POST", "/login", { username, password }));
+  startSession(await request("POST", "/login", { username, password }));
 
-export const logOut = () => call("DELETE", "/login");
+export const logOut = () => request("DELETE", "/login");
 
-function begin(session) {
-  token = session.csrf_token;
+function startSession(session) {
+  csrfToken = session.csrf_token;
   userName = session.name;
   return session;
 }

@@ -1,30 +1,30 @@
-// The frame around all pages: the log-in, the menu, and messages.
+// The layout around all pages: login, menu and notifications.
 
 import { html, render, useEffect, useRef, useState } from "./html.js";
-import { get, logIn, logOut, whoIsHere } from "./api.js";
+import { fetchSession, get, logIn, logOut } from "./api.js";
 import { Channels, Connection, Connections } from "./clients.js";
 import { Cluster } from "./cluster.js";
-import { DeadLetters } from "./dead.js";
+import { DeadLetters } from "./dead-letters.js";
 import { Delayed } from "./delayed.js";
 import { Definitions } from "./definitions.js";
 import { Exchange, Exchanges } from "./exchanges.js";
 import { Log } from "./log.js";
 import { Overview } from "./overview.js";
-import { at, Failure, Form, Name } from "./parts.js";
+import { ErrorMessage, Form, Name, pageUrl } from "./components.js";
 import { Policies } from "./policies.js";
 import { Processors } from "./processors.js";
-import { forgetPublished } from "./publishing.js";
+import { clearRecentMessages } from "./publish.js";
 import { Queue } from "./queue.js";
 import { Queues } from "./queues.js";
 import { Search } from "./search.js";
 import { Tasks } from "./tasks.js";
 import { Trace } from "./trace.js";
 import { User, Users } from "./users.js";
-import { visible } from "./values.js";
+import { escapeHidden } from "./values.js";
 import { VirtualHosts } from "./vhosts.js";
-import { Run, Workflows } from "./workflows.js";
+import { WorkflowRun, Workflows } from "./workflows.js";
 
-/** Each page by the first name in its address: `[title, the list, one of them]`. */
+/** The pages by the first segment of their URL: `[title, list component, detail component]`. */
 const PAGES = {
   overview: ["Overview", Overview],
   trace: ["Find by ID", Trace],
@@ -33,7 +33,7 @@ const PAGES = {
   dead: ["Dead letters", DeadLetters],
   delayed: ["Delayed", Delayed],
   tasks: ["Tasks", Tasks],
-  workflows: ["Workflows", Workflows, Run],
+  workflows: ["Workflows", Workflows, WorkflowRun],
   exchanges: ["Exchanges", Exchanges, Exchange],
   connections: ["Connections", Connections, Connection],
   channels: ["Channels", Channels],
@@ -45,8 +45,8 @@ const PAGES = {
   vhosts: ["Virtual hosts", VirtualHosts],
   definitions: ["Definitions", Definitions],
 };
-/** Pages that need one of these tags. */
-const NEEDS = {
+/** A user needs one of the listed tags to see these pages in the menu. */
+const REQUIRED_TAGS = {
   cluster: ["monitoring", "administrator"],
   log: ["monitoring", "administrator"],
   policies: ["policymaker", "administrator"],
@@ -55,41 +55,41 @@ const NEEDS = {
   vhosts: ["administrator"],
   definitions: ["administrator"],
 };
-const TOLD_FOR_MS = 6000;
+const TOAST_DURATION_MS = 6000;
 
-/** What the address says: its names, and its query. */
-function here() {
+/** Parse the URL's fragment into path segments and a query. */
+function currentRoute() {
   const [names, search = ""] = location.hash.slice(1).split("?");
-  const parts = names.split("/").slice(1).map(decoded);
+  const parts = names.split("/").slice(1).map(decodeName);
   return { names: parts[0] ? parts : ["overview"], query: Object.fromEntries(new URLSearchParams(search)) };
 }
 
-function decoded(name) {
+function decodeName(name) {
   try {
     return decodeURIComponent(name);
   } catch {
-    return name; // typed by hand
+    return name; // a hand-typed URL may contain invalid escapes
   }
 }
 
-function useEvent(name, handle) {
+function useEvent(name, listener) {
   useEffect(() => {
-    addEventListener(name, handle);
-    return () => removeEventListener(name, handle);
+    addEventListener(name, listener);
+    return () => removeEventListener(name, listener);
   }, []);
 }
 
 function App() {
   const [user, setUser] = useState(undefined);
-  const [place, setPlace] = useState(here);
+  const [route, setRoute] = useState(currentRoute);
   const [error, setError] = useState(null);
-  useEffect(() => void whoIsHere().then(setUser, setError), []);
-  useEvent("hashchange", () => setPlace(here()));
+  useEffect(() => void fetchSession().then(setUser, setError), []);
+  useEvent("hashchange", () => setRoute(currentRoute()));
   useEvent("leveret-logout", () => setUser(null));
-  if (error) return html`<main class="login"><${Failure} error=${error} /></main>`;
+  if (error) return html`<main class="login"><${ErrorMessage} error=${error} /></main>`;
   if (user === undefined) return null;
   if (user === null) return html`<${LogIn} onDone=${setUser} />`;
-  return html`<${Frame} user=${user} place=${place} />`;
+  return html`<${Layout} user=${user} route=${route} />`;
 }
 
 function LogIn({ onDone }) {
@@ -98,103 +98,103 @@ function LogIn({ onDone }) {
     document.querySelector("input").focus();
   }, []);
   const fields = [
-    { name: "username", label: "User", isNeeded: true },
+    { name: "username", label: "User", isRequired: true },
     { name: "password", label: "Password", type: "password" },
   ];
   const run = async ({ username, password }) => onDone(await logIn(username, password));
   return html`<main class="login">
     <h1><img src="icon.svg" alt="" /> Leveret</h1>
-    <${Form} fields=${fields} submit="Log in" run=${run} />
+    <${Form} fields=${fields} submitLabel="Log in" action=${run} />
     <p class="quiet">A new broker has the user <b>guest</b> with the password <b>guest</b>, who can log in only from the broker's own machine.</p>
   </main>`;
 }
 
-function Frame({ user, place }) {
+function Layout({ user, route }) {
   const main = useRef(null);
-  const [isOpen, setOpen] = useState(false);
-  const [name] = place.names;
-  const [title, All, One] = PAGES[name] ?? ["Not found", NotFound];
-  const Page = place.names.length > 1 && One ? One : All;
+  const [isMenuOpen, setMenuOpen] = useState(false);
+  const [name] = route.names;
+  const [title, ListPage, DetailPage] = PAGES[name] ?? ["Not found", NotFound];
+  const Page = route.names.length > 1 && DetailPage ? DetailPage : ListPage;
   useEffect(() => {
-    document.title = visible(`${[...place.names.slice(1).reverse(), title].join(" · ")} · Leveret`);
+    document.title = escapeHidden(`${[...route.names.slice(1).reverse(), title].join(" · ")} · Leveret`);
     scrollTo(0, 0);
-    setOpen(false);
-  }, [place.names.join("/")]);
-  const skip = (event) => {
+    setMenuOpen(false);
+  }, [route.names.join("/")]);
+  const skipToMain = (event) => {
     event.preventDefault();
     main.current.focus();
   };
-  const leave = async () => {
+  const endSession = async () => {
     await logOut();
-    forgetPublished();
+    clearRecentMessages();
     dispatchEvent(new Event("leveret-logout"));
   };
-  return html`<a class="skip" href="#main" onClick=${skip}>Skip to the page</a>
-    <header class=${isOpen && "open"}>
-      <a class="brand" href=${at(["overview"])}><img src="icon.svg" alt="" /> Leveret</a>
-      <button type="button" class="menu" aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>Menu</button>
+  return html`<a class="skip" href="#main" onClick=${skipToMain}>Skip to the page</a>
+    <header class=${isMenuOpen && "open"}>
+      <a class="brand" href=${pageUrl(["overview"])}><img src="icon.svg" alt="" /> Leveret</a>
+      <button type="button" class="menu" aria-expanded=${isMenuOpen} onClick=${() => setMenuOpen(!isMenuOpen)}>Menu</button>
       <nav aria-label="Pages">
-        ${Object.entries(PAGES).filter(([key]) => !NEEDS[key] || NEEDS[key].some((tag) => user.tags.includes(tag))).map(
-          ([key, [text]]) => html`<a key=${key} href=${at([key])} aria-current=${key === name ? "page" : undefined}>${text}</a>`,
+        ${Object.entries(PAGES).filter(([key]) => !REQUIRED_TAGS[key] || REQUIRED_TAGS[key].some((tag) => user.tags.includes(tag))).map(
+          ([key, [text]]) => html`<a key=${key} href=${pageUrl([key])} aria-current=${key === name ? "page" : undefined}>${text}</a>`,
         )}
       </nav>
       <div class="user">
-        <span title=${`Tags: ${user.tags.join(", ")}`}><${Name} of=${user.name} /></span>
-        <${Theme} />
-        <button type="button" onClick=${leave}>Log out</button>
+        <span title=${`Tags: ${user.tags.join(", ")}`}><${Name} value=${user.name} /></span>
+        <${ThemeSelect} />
+        <button type="button" onClick=${endSession}>Log out</button>
       </div>
     </header>
     <main id="main" ref=${main} tabindex="-1">
-      <${Outage} />
-      <${Page} key=${place.names.join("/")} ...${place} user=${user} />
+      <${OutageBanner} />
+      <${Page} key=${route.names.join("/")} ...${route} user=${user} />
     </main>
-    <${Told} />`;
+    <${Toast} />`;
 }
 
-const NotFound = () => html`<h1>Not found</h1><p>There is no such page. <a href=${at(["overview"])}>Go to the overview</a>.</p>`;
+const NotFound = () => html`<h1>Not found</h1><p>There is no such page. <a href=${pageUrl(["overview"])}>Go to the overview</a>.</p>`;
 
-function Theme() {
+function ThemeSelect() {
   const [theme, setTheme] = useState(document.documentElement.dataset.theme);
-  const change = (event) => {
-    const chosen = event.target.value;
-    localStorage.setItem("leveret-theme", chosen);
-    document.documentElement.dataset.theme = chosen;
-    setTheme(chosen);
+  const changeTheme = (event) => {
+    const selected = event.target.value;
+    localStorage.setItem("leveret-theme", selected);
+    document.documentElement.dataset.theme = selected;
+    setTheme(selected);
     dispatchEvent(new Event("leveret-theme"));
   };
-  return html`<select aria-label="Colours" value=${theme} onChange=${change}>
+  return html`<select aria-label="Colours" value=${theme} onChange=${changeTheme}>
     <option value="">System colours</option><option value="light">Light</option><option value="dark">Dark</option>
   </select>`;
 }
 
-/** Says that this node does not answer, and links to the pages of the others. */
-function Outage() {
+/** Shows a warning while this node is unreachable, with links to the other nodes' pages. */
+function OutageBanner() {
   const [isUp, setUp] = useState(true);
-  const [others, setOthers] = useState([]);
-  useEvent("leveret-link", (event) => setUp(event.detail));
+  const [otherUrls, setOtherUrls] = useState([]);
+  useEvent("leveret-connection", (event) => setUp(event.detail));
   useEffect(() => {
-    get("/overview").then((seen) => setOthers(pagesOf(seen)), () => {});
+    get("/overview").then((overview) => setOtherUrls(otherNodeUrls(overview)), () => {});
   }, []);
   if (isUp) return null;
   return html`<div class="failure outage" role="alert"><strong>This node does not answer. The numbers below are old.</strong>
-    ${others.length > 0 && html`<p>You can use this page on another node: ${others.map((url) => html` <a key=${url} href=${url}>${url}</a>`)}</p>`}
+    ${otherUrls.length > 0 && html`<p>You can use this page on another node: ${otherUrls.map((url) => html` <a key=${url} href=${url}>${url}</a>`)}</p>`}
   </div>`;
 }
 
-const pagesOf = (overview) =>
+const otherNodeUrls = (overview) =>
   (overview.contexts ?? [])
-    .filter((one) => one.node !== overview.node)
-    .map((one) => `${one.ssl ? "https" : "http"}://${one.ip.includes(":") ? `[${one.ip}]` : one.ip}:${one.port}/`);
+    .filter((context) => context.node !== overview.node)
+    .map((context) => `${context.ssl ? "https" : "http"}://${context.ip.includes(":") ? `[${context.ip}]` : context.ip}:${context.port}/`);
 
-function Told() {
+function Toast() {
   const [text, setText] = useState("");
   const timer = useRef(0);
-  useEvent("leveret-told", (event) => {
+  useEvent("leveret-toast", (event) => {
     setText(event.detail);
     clearTimeout(timer.current);
-    timer.current = setTimeout(() => setText(""), TOLD_FOR_MS);
+    timer.current = setTimeout(() => setText(""), TOAST_DURATION_MS);
   });
-  return html`<div class="told" role="status">${text && html`<p>${text}</p>`}</div>`;
+  return html`<div class="toast" role="status">${text && html`<p>${text}</p>`}</div>`;
 }
 
 render(html`<${App} />`, document.body);

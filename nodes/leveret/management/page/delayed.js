@@ -1,55 +1,55 @@
-// The delayed messages of all queues, the next one first.
+// Lists the delayed messages of all queues, ordered by due time.
 
 import { html } from "./html.js";
-import { call, path } from "./api.js";
+import { encodePath, request } from "./api.js";
 import { useLive } from "./live.js";
-import { Action, Answer, at, Empty, Link, say, Table } from "./parts.js";
-import { useVhosts, VHOST, vhostChoice, withVhost } from "./queues.js";
-import { count, duration, moment, number, size } from "./texts.js";
+import { DialogButton, Empty, Link, Loaded, pageUrl, Table, withNames } from "./components.js";
+import { useVhosts, VHOST_COLUMN, vhostFilter, visibleColumns } from "./queues.js";
+import { formatDateTime, formatDuration, formatNumber, formatSize, pluralize } from "./format.js";
 
 const COLUMNS = [
-  { name: "Due in", show: (one) => html`<span title=${moment(one.due_at_ms)}>${duration(Number(one.due_at_ms) - Date.now())}</span>` },
-  { name: "Due at", isMinor: true, show: (one) => moment(one.due_at_ms) },
-  { name: "Queue", show: (one) => html`<${Link} to=${["queues", one.vhost, one.queue]} name=${one.queue} />` },
-  VHOST,
-  { name: "Routing key", isMinor: true, show: (one) => one.routing_key },
-  { name: "Body", isMinor: true, show: (one) => (one.payload_encoding === "string" ? one.payload : "binary") },
-  { name: "Size", isNumber: true, isMinor: true, show: (one) => size(one.payload_bytes) },
-  { name: "Actions", show: (one) => html`<div class="buttons"><${Deliver} of=${one} /><${Cancel} of=${one} /></div>` },
+  { name: "Due in", render: (message) => html`<span title=${formatDateTime(message.due_at_ms)}>${formatDuration(Number(message.due_at_ms) - Date.now())}</span>` },
+  { name: "Due at", isWideOnly: true, render: (message) => formatDateTime(message.due_at_ms) },
+  { name: "Queue", render: (message) => html`<${Link} to=${["queues", message.vhost, message.queue]} name=${message.queue} />` },
+  VHOST_COLUMN,
+  { name: "Routing key", isWideOnly: true, render: (message) => message.routing_key },
+  { name: "Body", isWideOnly: true, render: (message) => (message.payload_encoding === "string" ? message.payload : "binary") },
+  { name: "Size", isNumber: true, isWideOnly: true, render: (message) => formatSize(message.payload_bytes) },
+  { name: "Actions", render: (message) => html`<div class="buttons"><${DeliverNow} message=${message} /><${CancelMessage} message=${message} /></div>` },
 ];
 
-function Deliver({ of }) {
+function DeliverNow({ message }) {
   const run = async () => {
-    const done = await call("POST", `/queues${path(of.vhost, of.queue)}/move`, { destination: of.queue, sequences: [of.sequence] });
-    if (!done.messages) throw new Error("This message is not waiting any more.");
-    return say`The message is ready for the consumers of ${of.queue}.`;
+    const result = await request("POST", `/queues${encodePath(message.vhost, message.queue)}/move`, { destination: message.queue, sequences: [message.sequence] });
+    if (!result.messages) throw new Error("This message is not waiting any more.");
+    return withNames`The message is ready for the consumers of ${message.queue}.`;
   };
-  return html`<${Action} label="Deliver now" name=${`Deliver now: message ${of.sequence} of ${of.queue}`} title="Deliver this message now?" submit="Deliver it now" run=${run}
-    text=${say`The consumers of ${of.queue} will get it now instead of ${moment(of.due_at_ms)}.`} />`;
+  return html`<${DialogButton} label="Deliver now" ariaLabel=${`Deliver now: message ${message.sequence} of ${message.queue}`} title="Deliver this message now?" submitLabel="Deliver it now" action=${run}
+    text=${withNames`The consumers of ${message.queue} will get it now instead of ${formatDateTime(message.due_at_ms)}.`} />`;
 }
 
-function Cancel({ of }) {
+function CancelMessage({ message }) {
   const run = async () => {
-    await call("DELETE", `/queues${path(of.vhost, of.queue)}/delayed/${of.sequence}`);
+    await request("DELETE", `/queues${encodePath(message.vhost, message.queue)}/delayed/${message.sequence}`);
     return "The message was deleted.";
   };
-  return html`<${Action} label="Cancel" name=${`Cancel message ${of.sequence} of ${of.queue}`} title="Cancel this message?" submit="Delete the message" isDangerous run=${run}
-    text=${say`The message for ${of.queue}, due ${moment(of.due_at_ms)}, will be deleted permanently.`} />`;
+  return html`<${DialogButton} label="Cancel" ariaLabel=${`Cancel message ${message.sequence} of ${message.queue}`} title="Cancel this message?" submitLabel="Delete the message" isDangerous action=${run}
+    text=${withNames`The message for ${message.queue}, due ${formatDateTime(message.due_at_ms)}, will be deleted permanently.`} />`;
 }
 
 export function Delayed({ query: { vhost = "" } }) {
-  const [delayed] = useLive(`/delayed${vhost && path(vhost)}`);
+  const [delayed] = useLive(`/delayed${vhost && encodePath(vhost)}`);
   const vhosts = useVhosts();
-  const choose = (chosen) => {
-    location.hash = at(["delayed"], { vhost: chosen });
+  const selectVhost = (selected) => {
+    location.hash = pageUrl(["delayed"], { vhost: selected });
   };
   return html`<h1>Delayed messages</h1>
     <p>These messages will be delivered later. To delay a message, set its header <code>x-delay</code> to a number of milliseconds.</p>
-    ${vhosts.length > 1 && html`<div class="bar">${vhostChoice(vhosts, vhost, choose)}</div>`}
-    <${Answer} of=${delayed}>${(seen) => html`${seen.silent.length > 0 && html`<p class="quiet">Some messages are missing here, because ${seen.silent.join(", ")} did not answer.</p>`}${
-      seen.messages
-        ? html`<p role="status">${count(seen.messages, "message is", "messages are")} waiting in ${count(seen.queues, "queue")}.${seen.messages > seen.items.length && ` The table shows the next ${number(seen.items.length)}.`}</p>
-            <${Table} label="Delayed messages" columns=${withVhost(COLUMNS, vhosts)} rows=${seen.items} keyOf=${(one) => path(one.vhost, one.queue, one.sequence)} />`
+    ${vhosts.length > 1 && html`<div class="bar">${vhostFilter(vhosts, vhost, selectVhost)}</div>`}
+    <${Loaded} response=${delayed}>${(data) => html`${data.silent.length > 0 && html`<p class="quiet">Some messages are missing here, because ${data.silent.join(", ")} did not answer.</p>`}${
+      data.messages
+        ? html`<p role="status">${pluralize(data.messages, "message is", "messages are")} waiting in ${pluralize(data.queues, "queue")}.${data.messages > data.items.length && ` The table shows the next ${formatNumber(data.items.length)}.`}</p>
+            <${Table} label="Delayed messages" columns=${visibleColumns(COLUMNS, vhosts)} rows=${data.items} keyOf=${(message) => encodePath(message.vhost, message.queue, message.sequence)} />`
         : html`<${Empty}><p>No message is delayed.</p></${Empty}>`
-    }`}</${Answer}>`;
+    }`}</${Loaded}>`;
 }

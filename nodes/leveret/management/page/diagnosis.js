@@ -1,29 +1,29 @@
-// What limits a queue.
+// Shows what limits a queue's throughput.
 
 import { html, useEffect, useState } from "./html.js";
 import { get } from "./api.js";
 
-const AGAIN_AFTER_MS = 5000;
+const POLL_INTERVAL_MS = 5000;
 
-export function Diagnosis({ place }) {
-  const [seen, setSeen] = useState({});
+export function Diagnosis({ apiPath }) {
+  const [diagnosis, setDiagnosis] = useState({});
   useEffect(() => {
     let timer = 0;
-    const look = async () => {
-      const found = document.hidden ? null : await get(`${place}/diagnosis`).catch((error) => ({ error }));
+    const poll = async () => {
+      const result = document.hidden ? null : await get(`${apiPath}/diagnosis`).catch((error) => ({ error }));
       if (timer === null) return;
-      if (found) setSeen(found);
-      timer = setTimeout(look, AGAIN_AFTER_MS);
+      if (result) setDiagnosis(result);
+      timer = setTimeout(poll, POLL_INTERVAL_MS);
     };
-    look();
+    poll();
     return () => {
       clearTimeout(timer);
       timer = null;
     };
-  }, [place]);
+  }, [apiPath]);
   return html`<section class="diagnosis"><h2>Why is it slow?</h2>
-    ${seen.error && html`<p class="quiet">${seen.error.message}</p>`}
-    ${seen.causes?.map((one, number) => html`<p key=${number}><strong>${one.text}</strong> ${one.remedy}</p>`)}
-    ${!seen.error && html`<p class="quiet">${seen.summary ?? "Watching the queue for a second …"}</p>`}
+    ${diagnosis.error && html`<p class="quiet">${diagnosis.error.message}</p>`}
+    ${diagnosis.causes?.map((cause, index) => html`<p key=${index}><strong>${cause.text}</strong> ${cause.remedy}</p>`)}
+    ${!diagnosis.error && html`<p class="quiet">${diagnosis.summary ?? "Watching the queue for a second …"}</p>`}
   </section>`;
 }

@@ -1,13 +1,13 @@
 // Exchanges, their bindings, and a test that shows where a message would go.
 
 import { html, useState } from "./html.js";
-import { call, exchangeName, path } from "./api.js";
+import { encodePath, exchangePathName, request } from "./api.js";
 import { useLive } from "./live.js";
-import { Action, Answer, at, Badge, Empty, Facts, Filter, Form, Link, Name, Pages, say, Table } from "./parts.js";
-import { publish, publishFields, Samples, table } from "./publishing.js";
-import { useVhosts, VHOST, vhostField, withVhost } from "./queues.js";
-import { count, rate } from "./texts.js";
-import { text } from "./values.js";
+import { Badge, DetailList, DialogButton, Empty, Filter, Form, Link, Loaded, Name, pageUrl, Pagination, Table, withNames } from "./components.js";
+import { parseJsonObject, publish, publishFields, TemplateSelect } from "./publish.js";
+import { useVhosts, VHOST_COLUMN, vhostField, visibleColumns } from "./queues.js";
+import { formatRate, pluralize } from "./format.js";
+import { toText } from "./values.js";
 
 const TYPES = [
   ["direct", "direct: to queues that are bound with the message's routing key"],
@@ -16,23 +16,23 @@ const TYPES = [
   ["headers", "headers: by the message's headers"],
 ];
 
-const shownName = (name) => name || "(default)";
-const ExchangeLink = ({ vhost, name }) => html`<${Link} to=${["exchanges", vhost, exchangeName(name)]} name=${shownName(name)} />`;
-const Arguments = ({ of }) => (Object.keys(of).length ? html`<${Name} of=${of} />` : null);
+const displayName = (name) => name || "(default)";
+const ExchangeLink = ({ vhost, name }) => html`<${Link} to=${["exchanges", vhost, exchangePathName(name)]} name=${displayName(name)} />`;
+const Arguments = ({ args }) => (Object.keys(args).length ? html`<${Name} value=${args} />` : null);
 
 const COLUMNS = [
-  { name: "Exchange", sort: "name", show: (one) => html`<${ExchangeLink} ...${one} />` },
-  VHOST,
-  { name: "Type", sort: "type", show: (one) => one.type },
-  { name: "In", sort: "message_stats.publish_in_details.rate", isNumber: true, isMinor: true, show: (one) => rate(one.message_stats.publish_in_details.rate) },
-  { name: "Out", sort: "message_stats.publish_out_details.rate", isNumber: true, isMinor: true, show: (one) => rate(one.message_stats.publish_out_details.rate) },
+  { name: "Exchange", sort: "name", render: (exchange) => html`<${ExchangeLink} ...${exchange} />` },
+  VHOST_COLUMN,
+  { name: "Type", sort: "type", render: (exchange) => exchange.type },
+  { name: "In", sort: "message_stats.publish_in_details.rate", isNumber: true, isWideOnly: true, render: (exchange) => formatRate(exchange.message_stats.publish_in_details.rate) },
+  { name: "Out", sort: "message_stats.publish_out_details.rate", isNumber: true, isWideOnly: true, render: (exchange) => formatRate(exchange.message_stats.publish_out_details.rate) },
   {
     name: "Features",
-    isMinor: true,
-    show: (one) => html`${!one.durable && html`<${Badge} title="The exchange is lost when the whole cluster stops">transient</${Badge}>`}
-      ${one.auto_delete && html`<${Badge} title="The exchange is deleted with its last binding">auto-delete</${Badge}>`}
-      ${one.internal && html`<${Badge} title="Programs cannot publish to it, only other exchanges can">internal</${Badge}>`}
-      ${one.policy && html`<${Badge} title=${`The policy “${one.policy}” applies`}>policy</${Badge}>`}`,
+    isWideOnly: true,
+    render: (exchange) => html`${!exchange.durable && html`<${Badge} title="The exchange is lost when the whole cluster stops">transient</${Badge}>`}
+      ${exchange.auto_delete && html`<${Badge} title="The exchange is deleted with its last binding">auto-delete</${Badge}>`}
+      ${exchange.internal && html`<${Badge} title="Programs cannot publish to it, only other exchanges can">internal</${Badge}>`}
+      ${exchange.policy && html`<${Badge} title=${`The policy “${exchange.policy}” applies`}>policy</${Badge}>`}`,
   },
 ];
 
@@ -40,77 +40,77 @@ export function Exchanges({ query }) {
   const { name = "", sort = "", down = "", page = "1" } = query;
   const [exchanges] = useLive(`/exchanges?${new URLSearchParams({ page, name, sort, sort_reverse: down === "1" })}`);
   const vhosts = useVhosts();
-  const go = (changed) => {
-    location.hash = at(["exchanges"], { name, sort, down, ...changed });
+  const navigate = (changes) => {
+    location.hash = pageUrl(["exchanges"], { name, sort, down, ...changes });
   };
   const fields = [
-    { name: "name", label: "Name", isNeeded: true },
+    { name: "name", label: "Name", isRequired: true },
     ...vhostField(vhosts),
     { name: "type", label: "Type: where its messages go", type: "select", options: TYPES, value: "direct" },
     { name: "alternate", label: "Alternate exchange", hint: "Gets the messages that match no binding. Leave empty to drop them, or return them to publishers that ask for it" },
   ];
-  const add = async ({ name: wanted, vhost = vhosts[0] ?? "/", type, alternate }) => {
+  const add = async ({ name: newName, vhost = vhosts[0] ?? "/", type, alternate }) => {
     const options = alternate ? { "alternate-exchange": alternate } : {};
-    await call("PUT", `/exchanges${path(vhost, wanted)}`, { type, arguments: options });
-    location.hash = at(["exchanges", vhost, wanted]);
-    return say`Exchange ${wanted} was added.`;
+    await request("PUT", `/exchanges${encodePath(vhost, newName)}`, { type, arguments: options });
+    location.hash = pageUrl(["exchanges", vhost, newName]);
+    return withNames`Exchange ${newName} was added.`;
   };
   return html`<h1>Exchanges</h1>
     <p>Programs publish to an exchange. Its bindings decide which queues get the message.</p>
     <div class="bar">
-      <${Filter} label="Filter by name" value=${name} onChange=${(text) => go({ name: text })} />
-      <${Action} label="Add an exchange" fields=${fields} submit="Add" run=${add} />
+      <${Filter} label="Filter by name" value=${name} onChange=${(text) => navigate({ name: text })} />
+      <${DialogButton} label="Add an exchange" fields=${fields} submitLabel="Add" action=${add} />
     </div>
-    <${Answer} of=${exchanges}>${(seen) =>
-      seen.items.length
-        ? html`<${Table} label="Exchanges" columns=${withVhost(COLUMNS, vhosts)} rows=${seen.items}
-              keyOf=${(one) => path(one.vhost, one.name)} sort=${sort || "name"} isDown=${down === "1"}
-              onSort=${(field, isDown) => go({ sort: field, down: isDown ? "1" : "" })} />
-            <${Pages} of=${seen} go=${(to) => go({ page: to })} />`
-        : html`<${Empty}><p>No exchange has “${name}” in its name. <a href=${at(["exchanges"])}>Show all exchanges</a></p></${Empty}>`
-    }</${Answer}>`;
+    <${Loaded} response=${exchanges}>${(data) =>
+      data.items.length
+        ? html`<${Table} label="Exchanges" columns=${visibleColumns(COLUMNS, vhosts)} rows=${data.items}
+              keyOf=${(exchange) => encodePath(exchange.vhost, exchange.name)} sort=${sort || "name"} isDescending=${down === "1"}
+              onSort=${(field, isDescending) => navigate({ sort: field, down: isDescending ? "1" : "" })} />
+            <${Pagination} result=${data} onPage=${(pageNumber) => navigate({ page: pageNumber })} />`
+        : html`<${Empty}><p>No exchange has “${name}” in its name. <a href=${pageUrl(["exchanges"])}>Show all exchanges</a></p></${Empty}>`
+    }</${Loaded}>`;
 }
 
 export function Exchange({ names: [, vhost, pathName] }) {
-  const place = `/exchanges${path(vhost, pathName)}`;
-  const [exchange, from, to] = useLive(place, `${place}/bindings/source?page=1`, `${place}/bindings/destination?page=1`);
+  const apiPath = `/exchanges${encodePath(vhost, pathName)}`;
+  const [exchange, outgoing, incoming] = useLive(apiPath, `${apiPath}/bindings/source?page=1`, `${apiPath}/bindings/destination?page=1`);
   if (exchange.error?.status === 404) {
-    return html`<h1><${Name} of=${pathName} /></h1><${Empty}><p>This exchange does not exist, or was deleted. <${Link} to=${["exchanges"]}>See all exchanges</${Link}></p></${Empty}>`;
+    return html`<h1><${Name} value=${pathName} /></h1><${Empty}><p>This exchange does not exist, or was deleted. <${Link} to=${["exchanges"]}>See all exchanges</${Link}></p></${Empty}>`;
   }
-  return html`<${Answer} of=${exchange}>${(one) => {
-    const isOurs = one.name === "" || one.name.startsWith("amq.");
-    return html`<h1><${Name} of=${shownName(one.name)} />${vhost !== "/" && html` <small>in <${Name} of=${vhost} /></small>`}</h1>
-      ${!isOurs && html`<div class="bar"><${Delete} of=${one} place=${place} bindings=${from.data?.total_count ?? 0} /></div>`}
-      <section><h2>Details</h2><${Facts} of=${[
-        ["Type", one.type], ["Virtual host", one.vhost], ["Durable", one.durable ? "yes" : "no"], ["Policy", one.policy],
-        ...Object.entries(one.arguments).map(([name, value]) => [name, text(value)]),
+  return html`<${Loaded} response=${exchange}>${(details) => {
+    const isBuiltIn = details.name === "" || details.name.startsWith("amq.");
+    return html`<h1><${Name} value=${displayName(details.name)} />${vhost !== "/" && html` <small>in <${Name} value=${vhost} /></small>`}</h1>
+      ${!isBuiltIn && html`<div class="bar"><${DeleteExchange} exchange=${details} apiPath=${apiPath} bindingCount=${outgoing.data?.total_count ?? 0} /></div>`}
+      <section><h2>Details</h2><${DetailList} entries=${[
+        ["Type", details.type], ["Virtual host", details.vhost], ["Durable", details.durable ? "yes" : "no"], ["Policy", details.policy],
+        ...Object.entries(details.arguments).map(([name, value]) => [name, toText(value)]),
       ]} /></section>
-      <${RouteTester} of=${one} place=${place} />
-      <section><h2>Sends messages to</h2><${Answer} of=${from}>${(rows) => html`<${Bindings} of=${rows} exchange=${one} />`}</${Answer}>
-        ${one.name !== "" && html`<${AddBinding} of=${one} />`}</section>
-      ${to.data?.items.length > 0 && html`<section><h2>Gets messages from</h2>
-        <ul>${to.data.items.map((binding) => html`<li key=${path(binding.source, binding.properties_key)}><${ExchangeLink} vhost=${vhost} name=${binding.source} /> <${Name} of=${binding.routing_key} /></li>`)}</ul></section>`}
-      ${!one.internal && html`<section><h2>Publish</h2>
-        <${Form} submit="Publish" fields=${[{ name: "key", label: "Routing key" }, ...publishFields]}
-          run=${({ key, ...message }) => publish(vhost, one.name, key, message)}><${Samples} /></${Form}></section>`}`;
-  }}</${Answer}>`;
+      <${RouteTester} exchange=${details} apiPath=${apiPath} />
+      <section><h2>Sends messages to</h2><${Loaded} response=${outgoing}>${(rows) => html`<${Bindings} bindings=${rows} exchange=${details} />`}</${Loaded}>
+        ${details.name !== "" && html`<${AddBinding} exchange=${details} />`}</section>
+      ${incoming.data?.items.length > 0 && html`<section><h2>Gets messages from</h2>
+        <ul>${incoming.data.items.map((binding) => html`<li key=${encodePath(binding.source, binding.properties_key)}><${ExchangeLink} vhost=${vhost} name=${binding.source} /> <${Name} value=${binding.routing_key} /></li>`)}</ul></section>`}
+      ${!details.internal && html`<section><h2>Publish</h2>
+        <${Form} submitLabel="Publish" fields=${[{ name: "key", label: "Routing key" }, ...publishFields]}
+          action=${({ key, ...message }) => publish(vhost, details.name, key, message)}><${TemplateSelect} /></${Form}></section>`}`;
+  }}</${Loaded}>`;
 }
 
-function Delete({ of, place, bindings }) {
+function DeleteExchange({ exchange, apiPath, bindingCount }) {
   const run = async () => {
-    await call("DELETE", place);
-    location.hash = at(["exchanges"]);
-    return say`Exchange ${of.name} was deleted.`;
+    await request("DELETE", apiPath);
+    location.hash = pageUrl(["exchanges"]);
+    return withNames`Exchange ${exchange.name} was deleted.`;
   };
-  return html`<${Action} label="Delete" title=${say`Delete exchange ${of.name}?`} submit="Delete the exchange" isDangerous run=${run}
-    text=${`The exchange will be deleted permanently, with ${count(bindings, "binding")}. Programs that publish to it will get an error.`} />`;
+  return html`<${DialogButton} label="Delete" title=${withNames`Delete exchange ${exchange.name}?`} submitLabel="Delete the exchange" isDangerous action=${run}
+    text=${`The exchange will be deleted permanently, with ${pluralize(bindingCount, "binding")}. Programs that publish to it will get an error.`} />`;
 }
 
-function RouteTester({ of, place }) {
+function RouteTester({ exchange, apiPath }) {
   const [route, setRoute] = useState(null);
   const run = async ({ routing_key, headers, queue }) => {
     setRoute(null);
-    setRoute(await call("POST", `${place}/route`, { routing_key, queue: queue.trim(), headers: table(headers ?? "", "Headers") }));
+    setRoute(await request("POST", `${apiPath}/route`, { routing_key, queue: queue.trim(), headers: parseJsonObject(headers ?? "", "Headers") }));
   };
   const fields = [
     { name: "routing_key", label: "Routing key" },
@@ -118,56 +118,56 @@ function RouteTester({ of, place }) {
     { name: "queue", label: "Expected queue", hint: "Optional. If the message would not reach this queue, you see which binding is to blame." },
   ];
   return html`<section><h2>Where would a message go?</h2>
-    <${Form} fields=${fields} submit="Test" run=${run}><p class="quiet">This only tests the bindings, and publishes nothing.</p></${Form}>
+    <${Form} fields=${fields} submitLabel="Test" action=${run}><p class="quiet">This only tests the bindings, and publishes nothing.</p></${Form}>
     ${route && html`<div role="status" class="route">
       <p><strong>${route.verdict}</strong></p>
-      <ol>${route.ways.map((way, number) => html`<li key=${number}><${Name} of=${shownName(way.source)} /> → ${way.destination_type} <b><${Name} of=${way.destination} /></b>, <${Why} of=${way} /></li>`)}</ol>
+      <ol>${route.ways.map((hop, index) => html`<li key=${index}><${Name} value=${displayName(hop.source)} /> → ${hop.destination_type} <b><${Name} value=${hop.destination} /></b>, <${RouteReason} hop=${hop} /></li>`)}</ol>
       ${route.misses.length > 0 && html`<h3>Closest bindings that do not match</h3>
-        <ul>${route.misses.map((miss, number) => html`<li key=${number}><${Name} of=${miss.source} /> → ${miss.destination_type} <b><${Name} of=${miss.destination} /></b>: ${miss.reason}</li>`)}</ul>`}
+        <ul>${route.misses.map((miss, index) => html`<li key=${index}><${Name} value=${miss.source} /> → ${miss.destination_type} <b><${Name} value=${miss.destination} /></b>: ${miss.reason}</li>`)}</ul>`}
     </div>`}
   </section>`;
 }
 
-/** Why an exchange passes a message on. */
-function Why({ of: { by, source_type: type, routing_key: key, arguments: wanted } }) {
+/** Explains why an exchange routes a message to a destination. */
+function RouteReason({ hop: { by, source_type: type, routing_key: key, arguments: bindingArguments } }) {
   if (by === "name") return "because the routing key is the queue's name";
   if (by === "alternate") return "because no binding matches, and this is the alternate exchange";
   if (type === "fanout") return "because a fanout exchange sends to everything that is bound to it";
-  if (type === "headers") return html`because the headers match <${Arguments} of=${wanted} />`;
-  if (type === "topic") return html`because the routing key matches the pattern <${Name} of=${key} />`;
-  if (type === "direct") return html`because the routing key is <${Name} of=${key} />`;
+  if (type === "headers") return html`because the headers match <${Arguments} args=${bindingArguments} />`;
+  if (type === "topic") return html`because the routing key matches the pattern <${Name} value=${key} />`;
+  if (type === "direct") return html`because the routing key is <${Name} value=${key} />`;
   return `for example: an exchange of the type ${type} distributes messages among its bindings`;
 }
 
-function Bindings({ of, exchange }) {
+function Bindings({ bindings, exchange }) {
   if (exchange.name === "") return html`<p class="quiet">The default exchange sends each message to the queue that has the routing key as its name.</p>`;
-  if (!of.items.length) return html`<p class="quiet">Nothing is bound yet, so messages that are published here are dropped. Bind a queue to receive them.</p>`;
-  const unbind = (one) => async () => {
-    const kind = one.destination_type === "queue" ? "q" : "e";
-    await call("DELETE", `/bindings${path(one.vhost, "e", one.source, kind, one.destination, one.properties_key)}`);
-    return say`${one.destination} is not bound any more.`;
+  if (!bindings.items.length) return html`<p class="quiet">Nothing is bound yet, so messages that are published here are dropped. Bind a queue to receive them.</p>`;
+  const unbind = (binding) => async () => {
+    const kind = binding.destination_type === "queue" ? "q" : "e";
+    await request("DELETE", `/bindings${encodePath(binding.vhost, "e", binding.source, kind, binding.destination, binding.properties_key)}`);
+    return withNames`${binding.destination} is not bound any more.`;
   };
   const columns = [
-    { name: "To", show: (one) => (one.destination_type === "queue" ? html`queue <${Link} to=${["queues", one.vhost, one.destination]} name=${one.destination} />` : html`exchange <${ExchangeLink} vhost=${one.vhost} name=${one.destination} />`) },
-    { name: "Routing key", show: (one) => one.routing_key },
-    { name: "Arguments", show: (one) => html`<${Arguments} of=${one.arguments} />` },
-    { name: "Actions", show: (one) => html`<${Action} label="Unbind" name=${`Unbind ${one.destination} ${one.routing_key}`} title="Remove this binding?" submit="Remove it" isDangerous run=${unbind(one)}
-        text=${say`${one.destination} will get no more messages from ${one.source} with the routing key “${one.routing_key}”.`} />` },
+    { name: "To", render: (binding) => (binding.destination_type === "queue" ? html`queue <${Link} to=${["queues", binding.vhost, binding.destination]} name=${binding.destination} />` : html`exchange <${ExchangeLink} vhost=${binding.vhost} name=${binding.destination} />`) },
+    { name: "Routing key", render: (binding) => binding.routing_key },
+    { name: "Arguments", render: (binding) => html`<${Arguments} args=${binding.arguments} />` },
+    { name: "Actions", render: (binding) => html`<${DialogButton} label="Unbind" ariaLabel=${`Unbind ${binding.destination} ${binding.routing_key}`} title="Remove this binding?" submitLabel="Remove it" isDangerous action=${unbind(binding)}
+        text=${withNames`${binding.destination} will get no more messages from ${binding.source} with the routing key “${binding.routing_key}”.`} />` },
   ];
-  return html`<${Table} label="Bindings" columns=${columns} rows=${of.items} keyOf=${(one) => path(one.destination_type, one.destination, one.properties_key)} />
-    ${of.total_count > of.items.length && html`<p class="quiet">The table shows the first ${of.items.length} of ${of.total_count} bindings.</p>`}`;
+  return html`<${Table} label="Bindings" columns=${columns} rows=${bindings.items} keyOf=${(binding) => encodePath(binding.destination_type, binding.destination, binding.properties_key)} />
+    ${bindings.total_count > bindings.items.length && html`<p class="quiet">The table shows the first ${bindings.items.length} of ${bindings.total_count} bindings.</p>`}`;
 }
 
-function AddBinding({ of }) {
+function AddBinding({ exchange }) {
   const fields = [
-    { name: "destination", label: "Name", isNeeded: true },
+    { name: "destination", label: "Name", isRequired: true },
     { name: "kind", label: "Kind", type: "select", value: "q", options: [["q", "a queue"], ["e", "an exchange"]] },
-    { name: "routing_key", label: of.type === "topic" ? "Pattern for routing keys, such as orders.*.new or orders.#" : "Routing key" },
-    ...(of.type === "headers" ? [{ name: "arguments", label: "Headers to match", hint: 'JSON, for example {"tenant": "north", "x-match": "any"}' }] : []),
+    { name: "routing_key", label: exchange.type === "topic" ? "Pattern for routing keys, such as orders.*.new or orders.#" : "Routing key" },
+    ...(exchange.type === "headers" ? [{ name: "arguments", label: "Headers to match", hint: 'JSON, for example {"tenant": "north", "x-match": "any"}' }] : []),
   ];
-  const run = async ({ destination, kind, routing_key, arguments: wanted = "" }) => {
-    await call("POST", `/bindings${path(of.vhost, "e", of.name, kind, destination)}`, { routing_key, arguments: table(wanted, "Headers") });
-    return say`${destination} was bound.`;
+  const run = async ({ destination, kind, routing_key, arguments: bindingArguments = "" }) => {
+    await request("POST", `/bindings${encodePath(exchange.vhost, "e", exchange.name, kind, destination)}`, { routing_key, arguments: parseJsonObject(bindingArguments, "Headers") });
+    return withNames`${destination} was bound.`;
   };
-  return html`<div class="buttons"><${Action} label="Bind" title=${say`Bind to ${of.name}`} submit="Bind" fields=${fields} run=${run} /></div>`;
+  return html`<div class="buttons"><${DialogButton} label="Bind" title=${withNames`Bind to ${exchange.name}`} submitLabel="Bind" fields=${fields} action=${run} /></div>`;
 }

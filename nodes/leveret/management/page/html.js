@@ -1,27 +1,27 @@
-// What the pages are written in: htm's templates, made into elements by Preact.
+// Binds htm's templates to Preact.
 //
-// Clients choose names, headers and much else that stands in the page. Only a template makes an
-// element; any other object in it is shown as text, so that no page can forget to do that.
+// Names, headers and many other values on the page come from clients. Only a template can create an element;
+// any other object is rendered as text. This is done here so that no page can forget it.
 
 import htm from "./vendor/htm.js";
 import { h, isValidElement, render } from "./vendor/preact.js";
-import { visible, written } from "./values.js";
+import { escapeHidden, toJson } from "./values.js";
 
 export * from "./vendor/hooks.js";
 export { isValidElement, render };
 
-/** Elements that keep hidden characters: they stand on lines of their own, or are made by `Name`. */
-const EXACT = new Set(["bdi", "pre", "option"]);
+/** Hidden characters aren't escaped in these elements, because they are blocks or `Name` creates them. */
+const UNESCAPED_TAGS = new Set(["bdi", "pre", "option"]);
 
-function shown(child, isExact) {
-  if (Array.isArray(child)) return child.map((one) => shown(one, isExact));
-  if (typeof child === "string") return isExact ? child : visible(child);
-  return child === null || typeof child !== "object" || isValidElement(child) ? child : written(child);
+function sanitizeChild(child, keepHidden) {
+  if (Array.isArray(child)) return child.map((item) => sanitizeChild(item, keepHidden));
+  if (typeof child === "string") return keepHidden ? child : escapeHidden(child);
+  return child === null || typeof child !== "object" || isValidElement(child) ? child : toJson(child);
 }
 
-function element(type, props, ...children) {
+function createElement(type, props, ...children) {
   if (typeof type !== "string") return h(type, props, ...children);
-  return h(type, props, ...children.map((child) => shown(child, EXACT.has(type))));
+  return h(type, props, ...children.map((child) => sanitizeChild(child, UNESCAPED_TAGS.has(type))));
 }
 
-export const html = htm.bind(element);
+export const html = htm.bind(createElement);

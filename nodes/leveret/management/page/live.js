@@ -1,70 +1,70 @@
-// The API's answers, as they change; and the numbers that charts are drawn from.
+// Live updates from the API, and the sample histories for charts.
 
 import { ApiError } from "./api.js";
 import { useEffect, useState } from "./html.js";
-import { read } from "./values.js";
+import { parseJson } from "./values.js";
 
-const AGAIN_AFTER_MS = 3000;
+const RECONNECT_DELAY_MS = 3000;
 const TICK_MS = 2000;
 const SAMPLES_MAX = 900;
 const SERIES_MAX = 2000;
-/** Nodes take a sample every 5 s, and an answer may be late. */
+/** Samples further apart than this leave a gap. Nodes sample every 5 s, and a response may be late. */
 const GAP_S = 12;
 
 /**
- * Watch paths of the API. Returns `{data, error}` for each, both undefined until it has answered.
- * When the paths change, the old answers stay until the new ones come. An error that several paths
- * have is `isRepeated` in all but the first, so that it can be shown once.
+ * Watch API paths. Return `{data, error}` for each; both are undefined until the first response.
+ * When the paths change, the old responses stay until new ones arrive. If several paths have the same error,
+ * all but the first get `isRepeated`, so that the error is shown only once.
  */
 export function useLive(...paths) {
-  const [answers, setAnswers] = useState([]);
+  const [responses, setResponses] = useState([]);
   const key = paths.join("\n");
-  useEffect(() => watch(paths, setAnswers), [key]);
-  return paths.map((_, number) => answers[number] ?? {});
+  useEffect(() => watch(paths, setResponses), [key]);
+  return paths.map((_, index) => responses[index] ?? {});
 }
 
-function watch(paths, show) {
+function watch(paths, onUpdate) {
   const query = paths.map((path) => `watch=${encodeURIComponent(path)}`).join("&");
-  let answers = [];
-  let isLate = false;
+  let responses = [];
+  let hasPendingUpdate = false;
   let source = null;
   let timer = 0;
 
-  function publish() {
-    isLate = isHeld();
-    if (!isLate) show(answers.map(marked));
+  function notify() {
+    hasPendingUpdate = areUpdatesPaused();
+    if (!hasPendingUpdate) onUpdate(responses.map(markRepeatedError));
   }
 
   function open() {
     source = new EventSource(`api/events?${query}`);
-    source.onopen = () => dispatchEvent(new CustomEvent("leveret-link", { detail: true }));
+    source.onopen = () => dispatchEvent(new CustomEvent("leveret-connection", { detail: true }));
     source.onmessage = (event) => {
-      const { path, status, changes } = read(event.data);
-      const before = answers[path]?.seen;
-      const seen = changes.reduce((old, [place, value]) => changed(old, place, value), before);
-      if (status === 401 && seen.error === "not_authorized") {
+      const { path, status, changes } = parseJson(event.data);
+      const previous = responses[path]?.body;
+      const body = changes.reduce((old, [keyPath, value]) => applyChange(old, keyPath, value), previous);
+      if (status === 401 && body.error === "not_authorized") {
         close();
         dispatchEvent(new Event("leveret-logout"));
         return;
       }
-      const last = answers[path]?.data;
-      answers = [...answers];
-      answers[path] = { seen, data: status < 400 ? seen : status < 500 ? undefined : last };
-      if (status >= 400) answers[path].error = new ApiError(status, seen);
-      publish();
+      const lastData = responses[path]?.data;
+      responses = [...responses];
+      responses[path] = { body, data: status < 400 ? body : status < 500 ? undefined : lastData };
+      if (status >= 400) responses[path].error = new ApiError(status, body);
+      notify();
     };
     source.onerror = () => {
-      dispatchEvent(new CustomEvent("leveret-link", { detail: false }));
+      dispatchEvent(new CustomEvent("leveret-connection", { detail: false }));
       close();
-      timer = setTimeout(open, AGAIN_AFTER_MS);
+      timer = setTimeout(open, RECONNECT_DELAY_MS);
     };
   }
 
-  // Charts go on while the numbers stay the same.
-  const ticking = setInterval(() => {
-    if (source?.readyState === EventSource.OPEN && answers.length) {
-      answers = [...answers];
-      publish();
+  // Keep the charts moving even when no value changes.
+  const ticker = setInterval(() => {
+    if (source?.readyState === EventSource.OPEN && responses.length) {
+      responses = [...responses];
+      notify();
     }
   }, TICK_MS);
 
@@ -74,65 +74,65 @@ function watch(paths, show) {
     source = null;
   }
 
-  // While the page is hidden, it neither costs the node anything nor takes up a connection.
-  function follow() {
+  // Disconnect while the page is hidden, so that it causes no load and uses no connection.
+  function connectIfVisible() {
     close();
     if (!document.hidden) open();
   }
 
-  const catchUp = () => isLate && publish();
+  const catchUp = () => hasPendingUpdate && notify();
   const events = ["selectionchange", "leveret-dialog"];
   for (const name of events) document.addEventListener(name, catchUp);
-  document.addEventListener("visibilitychange", follow);
-  follow();
+  document.addEventListener("visibilitychange", connectIfVisible);
+  connectIfVisible();
   return () => {
     close();
-    clearInterval(ticking);
+    clearInterval(ticker);
     for (const name of events) document.removeEventListener(name, catchUp);
-    document.removeEventListener("visibilitychange", follow);
+    document.removeEventListener("visibilitychange", connectIfVisible);
   };
 }
 
-function marked(answer, place, answers) {
-  if (!answer?.error) return answer;
-  const first = answers.findIndex((one) => one?.error?.message === answer.error.message);
-  return { ...answer, isRepeated: first < place };
+function markRepeatedError(response, index, responses) {
+  if (!response?.error) return response;
+  const first = responses.findIndex((other) => other?.error?.message === response.error.message);
+  return { ...response, isRepeated: first < index };
 }
 
-/** Updates wait while somebody selects text or fills in a dialog. */
-function isHeld() {
+/** Updates are paused while text is selected or a dialog is open. */
+function areUpdatesPaused() {
   return !getSelection().isCollapsed || document.querySelector("dialog[open]") !== null;
 }
 
-function changed(old, [name, ...rest], value) {
+function applyChange(old, [name, ...rest], value) {
   if (name === undefined) return value;
-  const part = { [name]: changed(old[name], rest, value) };
+  const part = { [name]: applyChange(old[name], rest, value) };
   return Array.isArray(old) ? Object.assign([...old], part) : { ...old, ...part };
 }
 
 const histories = new Map();
 
-/** Begin the history of this name with older samples: columns, of which the first has the times. */
-export function begin(name, columns) {
+/** Fill the named history with earlier samples, given as columns with the times first. */
+export function seedHistory(name, columns) {
   const now = Math.floor(Date.now() / 1000);
-  const places = columns[0].map((_, place) => place).filter((place) => columns[0][place] < now);
-  if (places.length) histories.set(name, columns.map((column) => places.map((place) => column[place])));
+  const indexes = columns[0].map((_, index) => index).filter((index) => columns[0][index] < now);
+  if (indexes.length) histories.set(name, columns.map((column) => indexes.map((index) => column[index])));
 }
 
 /**
- * Add numbers to the history of this name, at most once a second, and return it as columns.
- * Nulls mark a time in which nobody looked; charts draw no line there.
+ * Add a sample to the named history, at most once a second, and return the history as columns.
+ * Nulls mark a period without samples, where charts draw no line.
  */
-export function remember(name, numbers) {
+export function recordSample(name, values) {
   const now = Math.floor(Date.now() / 1000);
-  const history = histories.get(name) ?? [[], ...numbers.map(() => [])];
+  const history = histories.get(name) ?? [[], ...values.map(() => [])];
   histories.delete(name);
   histories.set(name, history);
   if (histories.size > SERIES_MAX) histories.delete(histories.keys().next().value);
-  const add = (set) => set.forEach((value, column) => history[column].push(value));
-  const last = history[0].at(-1) ?? now;
-  if (now - last > GAP_S) add([last + 1, ...numbers.map(() => null)]);
-  if (history[0].at(-1) !== now) add([now, ...numbers]);
+  const add = (sample) => sample.forEach((value, column) => history[column].push(value));
+  const lastData = history[0].at(-1) ?? now;
+  if (now - lastData > GAP_S) add([lastData + 1, ...values.map(() => null)]);
+  if (history[0].at(-1) !== now) add([now, ...values]);
   while (history[0].length > SAMPLES_MAX) for (const column of history) column.shift();
   return history;
 }

@@ -1,46 +1,46 @@
-// The log of a node, as it is written.
+// Shows a node's log live.
 
 import { html } from "./html.js";
 import { useLive } from "./live.js";
-import { Answer, at, Badge, Empty, Filter, Name, Table } from "./parts.js";
-import { clock } from "./texts.js";
+import { Badge, Empty, Filter, Loaded, Name, pageUrl, Table } from "./components.js";
+import { formatTime } from "./format.js";
 
 const LEVELS = [["info", "all"], ["warning", "warnings and errors"], ["error", "errors"]];
-const KINDS = { warning: "warning", error: "bad", critical: "bad" };
+const BADGE_KINDS = { warning: "warning", error: "bad", critical: "bad" };
 
 const COLUMNS = [
-  { name: "Time", show: (one) => clock(one.time_ms) },
-  { name: "Event", isLong: true, show: (one) => html`${KINDS[one.level] && html`<${Badge} kind=${KINDS[one.level]}>${one.level}</${Badge}> `}<${Name} of=${one.message} />
-      ${one.stack && html`<details><summary>Stack trace</summary><pre>${one.stack}</pre></details>`}` },
-  { name: "Details", isLong: true, show: (one) => Object.entries(one.fields).map(([name, value]) => html`<code>${name}=<${Name} of=${value} /></code> `) },
-  { name: "Logger", isMinor: true, show: (one) => one.logger.replace(/^leveret\./, "") },
+  { name: "Time", render: (entry) => formatTime(entry.time_ms) },
+  { name: "Event", isLong: true, render: (entry) => html`${BADGE_KINDS[entry.level] && html`<${Badge} kind=${BADGE_KINDS[entry.level]}>${entry.level}</${Badge}> `}<${Name} value=${entry.message} />
+      ${entry.stack && html`<details><summary>Stack trace</summary><pre>${entry.stack}</pre></details>`}` },
+  { name: "Details", isLong: true, render: (entry) => Object.entries(entry.fields).map(([name, value]) => html`<code>${name}=<${Name} value=${value} /></code> `) },
+  { name: "Logger", isWideOnly: true, render: (entry) => entry.logger.replace(/^leveret\./, "") },
 ];
 
 export function Log({ query: { node = "", level = "info", text = "" } }) {
   const [nodes, overview] = useLive("/nodes?columns=name,running", "/overview?columns=node");
-  const chosen = node || overview.data?.node;
-  const go = (changed) => {
-    location.hash = at(["log"], { node, level, text, ...changed });
+  const selectedNode = node || overview.data?.node;
+  const navigate = (changes) => {
+    location.hash = pageUrl(["log"], { node, level, text, ...changes });
   };
   return html`<h1>Log</h1>
     <div class="bar">
-      <label class="filter">Node <select onChange=${(event) => go({ node: event.target.value })}>
-        ${(nodes.data ?? []).map((one) => html`<option key=${one.name} value=${one.name} selected=${one.name === chosen}>${one.name}${one.running ? "" : " (does not answer)"}</option>`)}
+      <label class="filter">Node <select onChange=${(event) => navigate({ node: event.target.value })}>
+        ${(nodes.data ?? []).map((member) => html`<option key=${member.name} value=${member.name} selected=${member.name === selectedNode}>${member.name}${member.running ? "" : " (does not answer)"}</option>`)}
       </select></label>
-      <label class="filter">Show <select onChange=${(event) => go({ level: event.target.value })}>
+      <label class="filter">Show <select onChange=${(event) => navigate({ level: event.target.value })}>
         ${LEVELS.map(([key, name]) => html`<option key=${key} value=${key} selected=${key === level}>${name}</option>`)}
       </select></label>
-      <${Filter} label="Filter by text" value=${text} onChange=${(wanted) => go({ text: wanted })} />
+      <${Filter} label="Filter by text" value=${text} onChange=${(input) => navigate({ text: input })} />
     </div>
-    ${chosen && html`<${Lines} key=${chosen} place=${`/logs/${encodeURIComponent(chosen)}?${new URLSearchParams({ level, text })}`} />`}`;
+    ${selectedNode && html`<${LogTable} key=${selectedNode} apiPath=${`/logs/${encodeURIComponent(selectedNode)}?${new URLSearchParams({ level, text })}`} />`}`;
 }
 
-function Lines({ place }) {
-  const [events] = useLive(place);
-  return html`<${Answer} of=${events}>${(rows) =>
+function LogTable({ apiPath }) {
+  const [events] = useLive(apiPath);
+  return html`<${Loaded} response=${events}>${(rows) =>
     rows.length
       ? html`<p class="quiet">The newest events come first. Older ones are in the log file of the node.</p>
-          <${Table} label="Events" columns=${COLUMNS} rows=${rows} keyOf=${(one) => one.number} />`
+          <${Table} label="Events" columns=${COLUMNS} rows=${rows} keyOf=${(entry) => entry.number} />`
       : html`<${Empty}><p>There have been no such events since the node started.</p></${Empty}>`
-  }</${Answer}>`;
+  }</${Loaded}>`;
 }

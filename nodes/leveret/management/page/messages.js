@@ -1,148 +1,148 @@
-// The messages in a queue, which stay there while one looks at them; and the way back for dead letters.
+// Browses a queue's messages without consuming them, and moves, deletes or sends them back.
 
 import { html, useEffect, useState } from "./html.js";
-import { call, get, path } from "./api.js";
-import { Action, at, Badge, Facts, Failure, Name, say } from "./parts.js";
+import { encodePath, get, request } from "./api.js";
+import { Badge, DetailList, DialogButton, ErrorMessage, Name, pageUrl, withNames } from "./components.js";
 import { isEmpty } from "./queues.js";
-import { ago, count, moment, number, size } from "./texts.js";
+import { formatAgo, formatDateTime, formatNumber, formatSize, pluralize } from "./format.js";
 import { TraceLink } from "./trace.js";
-import { text, written } from "./values.js";
+import { toJson, toText } from "./values.js";
 
-const SHOWN = 20;
+const PAGE_SIZE = 20;
 const BODY_BYTES = 4096;
 
-/** Move messages, with as many calls as it takes: each moves a limited number. */
-export async function moveAll(vhost, source, destination, wanted) {
+/** Move up to `limit` messages. This may take several requests, since each moves a limited number. */
+export async function moveAll(vhost, source, destination, limit) {
   let moved = 0;
   for (;;) {
-    const done = await call("POST", `/queues${path(vhost, source)}/move`, { destination, count: wanted - moved });
-    moved += done.messages;
-    if (done.end === "full") throw new Error(`${count(moved, "message")} moved to ${destination}, which is full now.`);
-    if (done.end !== "more" || moved >= wanted) return say`${count(moved, "message")} moved to ${destination}.`;
+    const result = await request("POST", `/queues${encodePath(vhost, source)}/move`, { destination, count: limit - moved });
+    moved += result.messages;
+    if (result.end === "full") throw new Error(`${pluralize(moved, "message")} moved to ${destination}, which is full now.`);
+    if (result.end !== "more" || moved >= limit) return withNames`${pluralize(moved, "message")} moved to ${destination}.`;
   }
 }
 
 /**
- * Send dead letters back, each to the queue that it came from. No more than there are now, since a
+ * Send each dead letter back to its source queue. Stop at the number of messages that are ready now, since a
  * consumer may reject them again at once.
  */
-async function sendBack({ vhost, name, messages_ready: most }) {
-  const place = `/queues${path(vhost, name)}`;
+async function returnDeadLetters({ vhost, name, messages_ready: readyCount }) {
+  const apiPath = `/queues${encodePath(vhost, name)}`;
   const moved = new Map();
-  const kept = new Map();
-  let left = most;
-  for (let after = 0; after !== null && left > 0; ) {
-    const { queues, last } = await get(`${place}/origins?after=${after}`);
+  const failures = new Map();
+  let remaining = readyCount;
+  for (let after = 0; after !== null && remaining > 0; ) {
+    const { queues, last } = await get(`${apiPath}/origins?after=${after}`);
     for (const origin of queues) {
-      for (let end = "more"; end === "more" && left > 0 && !kept.has(origin); ) {
+      for (let end = "more"; end === "more" && remaining > 0 && !failures.has(origin); ) {
         try {
-          const done = await call("POST", `${place}/move`, { destination: origin, origin, after, count: left });
-          moved.set(origin, (moved.get(origin) ?? 0) + done.messages);
-          left -= done.messages;
-          end = done.end;
-          if (end === "full") kept.set(origin, "the queue is full");
+          const result = await request("POST", `${apiPath}/move`, { destination: origin, origin, after, count: remaining });
+          moved.set(origin, (moved.get(origin) ?? 0) + result.messages);
+          remaining -= result.messages;
+          end = result.end;
+          if (end === "full") failures.set(origin, "the queue is full");
         } catch (error) {
-          kept.set(origin, error.message);
+          failures.set(origin, error.message);
         }
       }
     }
     after = last;
   }
-  const went = [...moved].filter(([, some]) => some).map(([queue, some]) => `${count(some, "message")} went back to ${queue}.`);
-  const stayed = [...kept].map(([queue, reason]) => `Messages from ${queue} stay here: ${reason.replace(/\.$/, "")}.`);
-  const rest = left > 0 ? [`${count(left, "message stays", "messages stay")} here, because ${left === 1 ? "it is no dead letter" : "they are no dead letters"}.`] : [];
-  const said = [...(went.length + stayed.length ? [...went, ...stayed] : ["There are no dead letters here."]), ...rest].join(" ");
-  if (stayed.length) throw new Error(said);
-  return said;
+  const movedLines = [...moved].filter(([, total]) => total).map(([queue, total]) => `${pluralize(total, "message")} went back to ${queue}.`);
+  const failureLines = [...failures].map(([queue, reason]) => `Messages from ${queue} stay here: ${reason.replace(/\.$/, "")}.`);
+  const remainderLines = remaining > 0 ? [`${pluralize(remaining, "message stays", "messages stay")} here, because ${remaining === 1 ? "it is no dead letter" : "they are no dead letters"}.`] : [];
+  const report = [...(movedLines.length + failureLines.length ? [...movedLines, ...failureLines] : ["There are no dead letters here."]), ...remainderLines].join(" ");
+  if (failureLines.length) throw new Error(report);
+  return report;
 }
 
-export function Messages({ queue, place }) {
-  const [seen, setSeen] = useState(null);
+export function Messages({ queue, apiPath }) {
+  const [messages, setMessages] = useState(null);
   const [offset, setOffset] = useState(0);
   const [error, setError] = useState(null);
-  const [picked, setPicked] = useState([]);
-  const look = async (from) => {
+  const [selected, setSelected] = useState([]);
+  const load = async (start) => {
     try {
-      const messages = await get(`${place}/peek?offset=${from}&count=${SHOWN}&body_bytes=${BODY_BYTES}`);
-      setSeen(messages);
-      setOffset(from);
-      setPicked([]);
+      const peeked = await get(`${apiPath}/peek?offset=${start}&count=${PAGE_SIZE}&body_bytes=${BODY_BYTES}`);
+      setMessages(peeked);
+      setOffset(start);
+      setSelected([]);
       setError(null);
-    } catch (refused) {
-      setError(refused);
+    } catch (failure) {
+      setError(failure);
     }
   };
   useEffect(() => {
-    const again = () => void look(0);
-    addEventListener("leveret-published", again);
-    return () => removeEventListener("leveret-published", again);
+    const reload = () => void load(0);
+    addEventListener("leveret-published", reload);
+    return () => removeEventListener("leveret-published", reload);
   }, []);
-  // The first messages show up on their own. After that, whatever somebody is reading stays.
-  const hasNone = isEmpty(queue);
+  // Load messages automatically only while none are shown, so that the list doesn't change under the reader.
+  const isQueueEmpty = isEmpty(queue);
   useEffect(() => {
-    if (!seen?.length) look(0);
-  }, [hasNone]);
-  const pick = (sequence, isPicked) =>
-    setPicked((before) => (isPicked ? [...before, sequence] : before.filter((one) => one !== sequence)));
-  const done = () => look(offset);
+    if (!messages?.length) load(0);
+  }, [isQueueEmpty]);
+  const select = (sequence, isSelected) =>
+    setSelected((previous) => (isSelected ? [...previous, sequence] : previous.filter((item) => item !== sequence)));
+  const reloadPage = () => load(offset);
   return html`<section><h2>Messages</h2>
-    <p class="quiet">Looking at messages does not change them, and consumers still get them. <a href=${at(["search"], { queue: queue.name })}>Search in this queue</a></p>
-    <${Failure} error=${error} />
-    ${seen && html`<${DeadLetters} queue=${queue} seen=${seen} onDone=${() => look(0)} />`}
-    ${seen?.map((message) => html`<${Message} key=${message.sequence} of=${message} isPicked=${picked.includes(message.sequence)} onPick=${queue.type !== "stream" && pick} />`)}
-    ${seen?.length === 0 && html`<p>${offset ? "There are no more messages." : "The queue is empty. You can publish a message below."}</p>`}
-    ${seen?.length > 0 && hasNone && html`<p role="status">The queue is empty now. Consumers have taken these messages since you looked.</p>`}
-    ${picked.length > 0 && html`<${Picked} queue=${queue} place=${place} messages=${seen.filter((one) => picked.includes(one.sequence))} onDone=${done} />`}
+    <p class="quiet">Looking at messages does not change them, and consumers still get them. <a href=${pageUrl(["search"], { queue: queue.name })}>Search in this queue</a></p>
+    <${ErrorMessage} error=${error} />
+    ${messages && html`<${DeadLetterBar} queue=${queue} messages=${messages} onDone=${() => load(0)} />`}
+    ${messages?.map((message) => html`<${Message} key=${message.sequence} message=${message} isSelected=${selected.includes(message.sequence)} onSelect=${queue.type !== "stream" && select} />`)}
+    ${messages?.length === 0 && html`<p>${offset ? "There are no more messages." : "The queue is empty. You can publish a message below."}</p>`}
+    ${messages?.length > 0 && isQueueEmpty && html`<p role="status">The queue is empty now. Consumers have taken these messages since you looked.</p>`}
+    ${selected.length > 0 && html`<${SelectionActions} queue=${queue} apiPath=${apiPath} messages=${messages.filter((item) => selected.includes(item.sequence))} onDone=${reloadPage} />`}
     <div class="buttons">
-      <button type="button" onClick=${() => look(0)}>Refresh</button>
-      ${offset > 0 && html`<button type="button" onClick=${() => look(Math.max(offset - SHOWN, 0))}>Previous ${SHOWN}</button>`}
-      ${seen?.length === SHOWN && html`<button type="button" onClick=${() => look(offset + SHOWN)}>Next ${SHOWN}</button>`}
+      <button type="button" onClick=${() => load(0)}>Refresh</button>
+      ${offset > 0 && html`<button type="button" onClick=${() => load(Math.max(offset - PAGE_SIZE, 0))}>Previous ${PAGE_SIZE}</button>`}
+      ${messages?.length === PAGE_SIZE && html`<button type="button" onClick=${() => load(offset + PAGE_SIZE)}>Next ${PAGE_SIZE}</button>`}
     </div>
   </section>`;
 }
 
-const originOf = (message) => message.headers["x-first-death-queue"] && text(message.headers["x-first-death-queue"]);
+const originOf = (message) => message.headers["x-first-death-queue"] && toText(message.headers["x-first-death-queue"]);
 
-/** What can be done with the selected messages. */
-function Picked({ queue: { name }, place, messages, onDone }) {
-  const chosen = count(messages.length, "message");
-  const act = (run) => async (values) => {
+/** The buttons that act on the selected messages. */
+function SelectionActions({ queue: { name }, apiPath, messages, onDone }) {
+  const countText = pluralize(messages.length, "message");
+  const withRefresh = (run) => async (values) => {
     try {
       return await run(values);
     } finally {
       await onDone();
     }
   };
-  const move = async (destination, some = messages) => {
-    const sequences = some.map((one) => one.sequence);
-    const done = await call("POST", `${place}/move`, { destination, sequences });
-    if (done.messages === some.length) return say`${count(done.messages, "message")} moved to ${destination}.`;
-    const reason = done.end === "full" ? "because that queue is full" : "because consumers have them, or they are gone";
-    throw new Error(`${count(done.messages, "message")} moved to ${destination}. The others did not, ${reason}.`);
+  const move = async (destination, subset = messages) => {
+    const sequences = subset.map((message) => message.sequence);
+    const result = await request("POST", `${apiPath}/move`, { destination, sequences });
+    if (result.messages === subset.length) return withNames`${pluralize(result.messages, "message")} moved to ${destination}.`;
+    const reason = result.end === "full" ? "because that queue is full" : "because consumers have them, or they are gone";
+    throw new Error(`${pluralize(result.messages, "message")} moved to ${destination}. The others did not, ${reason}.`);
   };
-  const back = async () => {
-    const said = [];
-    for (const origin of new Set(messages.map(originOf))) said.push(await move(origin, messages.filter((one) => originOf(one) === origin)), " ");
-    return said;
+  const sendBack = async () => {
+    const reports = [];
+    for (const origin of new Set(messages.map(originOf))) reports.push(await move(origin, messages.filter((message) => originOf(message) === origin)), " ");
+    return reports;
   };
   const remove = async () => {
-    const done = await call("POST", `${place}/discard`, { sequences: messages.map((one) => one.sequence) });
-    return `${count(done.messages, "message was", "messages were")} deleted.`;
+    const result = await request("POST", `${apiPath}/discard`, { sequences: messages.map((message) => message.sequence) });
+    return `${pluralize(result.messages, "message was", "messages were")} deleted.`;
   };
   return html`<div class="bar" role="group" aria-label="Selected messages">
-    <span>${chosen} selected:</span>
-    <${Action} label="Move" title=${`Move ${chosen}`} fields=${[{ name: "destination", label: "To queue", isNeeded: true }]} run=${act((values) => move(values.destination))} />
-    ${messages.every(originOf) && html`<${Action} label="Send back" title=${`Send ${chosen} back`} run=${act(back)} text="Each message goes back to the queue that it came from, and is delivered again." />`}
-    <${Action} label="Requeue" title=${`Requeue ${chosen}`} run=${act(() => move(name))} text="They go to the end of this queue. Delayed messages are delivered now." />
-    <${Action} label="Delete" title=${`Delete ${chosen}?`} submit=${`Delete ${chosen}`} isDangerous run=${act(remove)} text=${`${chosen} will be deleted permanently.`} />
+    <span>${countText} selected:</span>
+    <${DialogButton} label="Move" title=${`Move ${countText}`} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${withRefresh((values) => move(values.destination))} />
+    ${messages.every(originOf) && html`<${DialogButton} label="Send back" title=${`Send ${countText} back`} action=${withRefresh(sendBack)} text="Each message goes back to the queue that it came from, and is delivered again." />`}
+    <${DialogButton} label="Requeue" title=${`Requeue ${countText}`} action=${withRefresh(() => move(name))} text="They go to the end of this queue. Delayed messages are delivered now." />
+    <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${withRefresh(remove)} text=${`${countText} will be deleted permanently.`} />
   </div>`;
 }
 
-/** Says where dead letters come from, and sends them back there. */
-function DeadLetters({ queue, seen, onDone }) {
-  const origins = [...new Set(seen.map(originOf).filter(Boolean))];
+/** Shows the source queues of the listed dead letters, with a button to send them back. */
+function DeadLetterBar({ queue, messages, onDone }) {
+  const origins = [...new Set(messages.map(originOf).filter(Boolean))];
   if (!origins.length) return null;
-  const reasons = [...new Set(seen.map((one) => one.headers["x-first-death-reason"]).filter(Boolean).map(text))];
+  const reasons = [...new Set(messages.map((message) => message.headers["x-first-death-reason"]).filter(Boolean).map(toText))];
   return html`<div class="bar">
     <span>These are dead letters from ${origins.join(", ")} (${reasons.join(", ")}).</span>
     <${SendBack} queue=${queue} onDone=${onDone} />
@@ -152,43 +152,43 @@ function DeadLetters({ queue, seen, onDone }) {
 export function SendBack({ queue, name, onDone }) {
   const run = async () => {
     try {
-      return await sendBack(queue);
+      return await returnDeadLetters(queue);
     } finally {
       await onDone?.();
     }
   };
-  return html`<${Action} label="Send all back" name=${name} title="Send dead letters back" submit="Send back" run=${run}
-    text=${`Fix the cause first. Then ${count(queue.messages_ready, "message")} can go back to the queues that they came from, and will be delivered again.`} />`;
+  return html`<${DialogButton} label="Send all back" ariaLabel=${name} title="Send dead letters back" submitLabel="Send back" action=${run}
+    text=${`Fix the cause first. Then ${pluralize(queue.messages_ready, "message")} can go back to the queues that they came from, and will be delivered again.`} />`;
 }
 
-export function Message({ of, isPicked, onPick }) {
-  const { holder } = of;
-  const first = of.payload_encoding === "string" ? of.payload.slice(0, 200) : "binary";
-  const id = (of.headers.task && of.headers.id) || of.properties.message_id || of.properties.correlation_id;
-  const mayPick = onPick && (of.state === "ready" || of.state === "delayed");
+export function Message({ message, isSelected, onSelect }) {
+  const { holder } = message;
+  const preview = message.payload_encoding === "string" ? message.payload.slice(0, 200) : "binary";
+  const id = (message.headers.task && message.headers.id) || message.properties.message_id || message.properties.correlation_id;
+  const maySelect = onSelect && (message.state === "ready" || message.state === "delayed");
   return html`<div class="message">
-    ${onPick && html`<input type="checkbox" aria-label=${`Select message ${of.position + 1}`} checked=${isPicked} disabled=${!mayPick} onChange=${(event) => onPick(of.sequence, event.target.checked)} />`}
+    ${onSelect && html`<input type="checkbox" aria-label=${`Select message ${message.position + 1}`} checked=${isSelected} disabled=${!maySelect} onChange=${(event) => onSelect(message.sequence, event.target.checked)} />`}
     <details>
     <summary>
-      <span class="quiet">${number(of.position + 1)}</span> <b><${Name} of=${of.routing_key} /></b>
-      ${of.state !== "ready" && html` <${Badge} kind="warning">${of.state}</${Badge}>`}
-      ${of.redelivered && html` <${Badge}>redelivered</${Badge}>`}
-      <span class="quiet"> ${size(of.payload_bytes)}</span>
-      <code>${first}</code>
+      <span class="quiet">${formatNumber(message.position + 1)}</span> <b><${Name} value=${message.routing_key} /></b>
+      ${message.state !== "ready" && html` <${Badge} kind="warning">${message.state}</${Badge}>`}
+      ${message.redelivered && html` <${Badge}>redelivered</${Badge}>`}
+      <span class="quiet"> ${formatSize(message.payload_bytes)}</span>
+      <code>${preview}</code>
     </summary>
-    <${Facts} of=${[
-      ["Timeline", id && html`<${TraceLink} of=${text(id)} />`],
-      ["Exchange", of.exchange || "default"],
-      ["Size", size(of.payload_bytes)],
-      ["Delivered to", holder && `${holder.connection ?? `node ${holder.node}`}, ${ago(holder.since_ms)}`],
-      ["Earlier deliveries", of.delivery_count > 0 && number(of.delivery_count)],
-      ["Due", of.due_at_ms && moment(of.due_at_ms)],
-      ["Expires", of.expires_at_ms && moment(of.expires_at_ms)],
-      ...Object.entries(of.properties).map(([name, value]) => [name, text(value)]),
+    <${DetailList} entries=${[
+      ["Timeline", id && html`<${TraceLink} id=${toText(id)} />`],
+      ["Exchange", message.exchange || "default"],
+      ["Size", formatSize(message.payload_bytes)],
+      ["Delivered to", holder && `${holder.connection ?? `node ${holder.node}`}, ${formatAgo(holder.since_ms)}`],
+      ["Earlier deliveries", message.delivery_count > 0 && formatNumber(message.delivery_count)],
+      ["Due", message.due_at_ms && formatDateTime(message.due_at_ms)],
+      ["Expires", message.expires_at_ms && formatDateTime(message.expires_at_ms)],
+      ...Object.entries(message.properties).map(([name, value]) => [name, toText(value)]),
     ]} />
-    ${Object.keys(of.headers).length > 0 && html`<h3>Headers</h3><pre>${written(of.headers, 2)}</pre>`}
-    <h3>Body${of.payload_encoding === "base64" ? " in base64" : ""}${of.payload_bytes > BODY_BYTES ? `: the first ${size(BODY_BYTES)}` : ""}</h3>
-    <pre>${of.payload}</pre>
+    ${Object.keys(message.headers).length > 0 && html`<h3>Headers</h3><pre>${toJson(message.headers, 2)}</pre>`}
+    <h3>Body${message.payload_encoding === "base64" ? " in base64" : ""}${message.payload_bytes > BODY_BYTES ? `: the first ${formatSize(BODY_BYTES)}` : ""}</h3>
+    <pre>${message.payload}</pre>
     </details>
   </div>`;
 }

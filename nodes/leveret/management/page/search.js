@@ -1,12 +1,12 @@
-// Searching inside queues, and moving or deleting what is found.
+// Searches the messages in queues, and moves or deletes the matches.
 
 import { html, useEffect, useRef, useState } from "./html.js";
-import { call, get, path } from "./api.js";
+import { encodePath, get, request } from "./api.js";
 import { Message } from "./messages.js";
-import { Action, Failure, Form, Link, say } from "./parts.js";
-import { count, number } from "./texts.js";
+import { DialogButton, ErrorMessage, Form, Link, withNames } from "./components.js";
+import { formatNumber, pluralize } from "./format.js";
 
-const SHOWN = 20;
+const SHOWN_MATCHES_MAX = 20;
 const CRITERIA = [
   { name: "text", label: "Text", hint: "Anywhere in the body, the headers or the routing key" },
   { name: "header", label: "Header", hint: "NAME or NAME=VALUE" },
@@ -17,79 +17,79 @@ const CRITERIA = [
   { name: "smaller_than", label: "Smaller than" },
 ];
 
-/** Search one queue with as many calls as it takes, and yield the totals after each call. */
-async function* searching({ vhost, name }, asked) {
-  let total = { messages: [], matched: 0, changed: 0, scanned: 0, after: 0, until: asked.until };
+/** Search one queue with as many requests as it takes, and yield the totals after each. */
+async function* searchQueue({ vhost, name }, params) {
+  let total = { messages: [], matched: 0, changed: 0, scanned: 0, after: 0, until: params.until };
   do {
-    const more = { ...asked, after: total.after, until: total.until, count: SHOWN - total.messages.length };
-    const found = await call("POST", `/queues${path(vhost, name)}/search`, more);
-    const sums = ["matched", "changed", "scanned"].map((key) => [key, total[key] + found[key]]);
-    total = { ...found, ...Object.fromEntries(sums), messages: [...total.messages, ...found.messages] };
+    const body = { ...params, after: total.after, until: total.until, count: SHOWN_MATCHES_MAX - total.messages.length };
+    const result = await request("POST", `/queues${encodePath(vhost, name)}/search`, body);
+    const sums = ["matched", "changed", "scanned"].map((key) => [key, total[key] + result[key]]);
+    total = { ...result, ...Object.fromEntries(sums), messages: [...total.messages, ...result.messages] };
     yield total;
   } while (!total.is_done);
 }
 
 export function Search({ query }) {
   const [state, setState] = useState(null);
-  const round = useRef(0);
-  useEffect(() => () => void round.current++, []);
+  const latestSearch = useRef(0);
+  useEffect(() => () => void latestSearch.current++, []);
   const run = async (values) => {
-    const mine = ++round.current;
-    const { queue: wanted, ...criteria } = values;
+    const searchId = ++latestSearch.current;
+    const { queue: queueName, ...criteria } = values;
     if (!Object.values(criteria).some((value) => value.trim())) throw new Error("Please fill in at least one criterion.");
-    const all = await get("/queues?columns=name,vhost,type,exclusive,messages");
-    const queues = all.filter((one) => (wanted.trim() ? one.name === wanted.trim() : one.messages !== 0 && !one.exclusive));
-    if (wanted.trim() && !queues.length) throw new Error(`There is no queue “${wanted.trim()}”.`);
+    const allQueues = await get("/queues?columns=name,vhost,type,exclusive,messages");
+    const queues = allQueues.filter((item) => (queueName.trim() ? item.name === queueName.trim() : item.messages !== 0 && !item.exclusive));
+    if (queueName.trim() && !queues.length) throw new Error(`There is no queue “${queueName.trim()}”.`);
     const results = [];
-    const show = (isDone) => setState({ values, criteria, results: [...results], isDone });
+    const showResults = (isDone) => setState({ values, criteria, results: [...results], isDone });
     for (const queue of queues) {
-      const at = results.length;
+      const index = results.length;
       try {
-        for await (const total of searching(queue, criteria)) {
-          if (mine !== round.current) return;
-          results[at] = { queue, ...total };
-          show(false);
+        for await (const total of searchQueue(queue, criteria)) {
+          if (searchId !== latestSearch.current) return;
+          results[index] = { queue, ...total };
+          showResults(false);
         }
       } catch (error) {
         if (error.status === 400) throw error;
-        if (wanted.trim() || error.status !== 401) results[at] = { queue, error, scanned: 0, matched: 0 };
+        if (queueName.trim() || error.status !== 401) results[index] = { queue, error, scanned: 0, matched: 0 };
       }
     }
-    show(true);
+    showResults(true);
   };
   const stop = () => {
-    round.current++;
+    latestSearch.current++;
     setState({ ...state, isStopped: true });
   };
-  const sum = (key) => state.results.reduce((total, one) => total + one[key], 0);
+  const sum = (key) => state.results.reduce((total, item) => total + item[key], 0);
   const fields = [{ name: "queue", label: "Queue", value: query.queue, hint: "Leave it empty to search all queues and streams" }, ...CRITERIA];
   return html`<h1>Search in queues</h1>
-    <section class="criteria"><${Form} fields=${fields} submit="Search" run=${run} /></section>
-    ${state && html`<p role="status">${count(sum("matched"), "message matches", "messages match")}, of ${number(sum("scanned"))} in ${count(state.results.length, "queue")}${state.isDone ? "." : " so far."}
+    <section class="criteria"><${Form} fields=${fields} submitLabel="Search" action=${run} /></section>
+    ${state && html`<p role="status">${pluralize(sum("matched"), "message matches", "messages match")}, of ${formatNumber(sum("scanned"))} in ${pluralize(state.results.length, "queue")}${state.isDone ? "." : " so far."}
       ${!state.isDone && !state.isStopped && html` <button type="button" onClick=${stop}>Stop</button>`}</p>`}
-    ${state?.results.filter((one) => one.matched || one.error).map((one) => html`<${Matches} key=${path(one.queue.vhost, one.queue.name)} of=${one} criteria=${state.criteria} onDone=${() => run(state.values)} />`)}`;
+    ${state?.results.filter((item) => item.matched || item.error).map((item) => html`<${Matches} key=${encodePath(item.queue.vhost, item.queue.name)} result=${item} criteria=${state.criteria} onDone=${() => run(state.values)} />`)}`;
 }
 
-function Matches({ of: { queue, messages = [], matched, until, is_done, error }, criteria, onDone }) {
-  const chosen = count(matched, "message");
-  const act = (change, done) => async (values) => {
+function Matches({ result: { queue, messages = [], matched, until, is_done, error }, criteria, onDone }) {
+  const countText = pluralize(matched, "message");
+  const makeAction = (toParams, pastTense) => async (values) => {
     let total;
-    // Messages that arrived after the search stay, because nobody has seen them.
-    for await (total of searching(queue, { ...criteria, ...change(values), until }));
+    // `until` excludes messages that arrived after the search, because the user hasn't seen them.
+    for await (total of searchQueue(queue, { ...criteria, ...toParams(values), until }));
     onDone();
-    if (total.is_full) return `${count(total.changed, "message")} moved. Then the queue was full.`;
-    const held = total.matched - total.changed;
-    return `${count(total.changed, "message")} ${done}.${held ? ` ${number(held)} stayed, because consumers have them.` : ""}`;
+    if (total.is_full) return `${pluralize(total.changed, "message")} moved. Then the queue was full.`;
+    const unacked = total.matched - total.changed;
+    return `${pluralize(total.changed, "message")} ${pastTense}.${unacked ? ` ${formatNumber(unacked)} stayed, because consumers have them.` : ""}`;
   };
-  return html`<section><h2><${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />${queue.vhost !== "/" && html` <small>${say`in ${queue.vhost}`}</small>`}</h2>
-    <${Failure} error=${error} />
-    ${messages.map((message) => html`<${Message} key=${message.sequence} of=${message} />`)}
-    ${matched > messages.length && html`<p class="quiet">And ${number(matched - messages.length)} more.</p>`}
+  return html`<section><h2><${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />${queue.vhost !== "/" && html` <small>${withNames`in ${queue.vhost}`}</small>`}</h2>
+    <${ErrorMessage} error=${error} />
+    ${messages.map((message) => html`<${Message} key=${message.sequence} message=${message} />`)}
+    ${matched > messages.length && html`<p class="quiet">And ${formatNumber(matched - messages.length)} more.</p>`}
     ${is_done && queue.type !== "stream" && html`<div class="bar" role="group" aria-label="Matching messages">
-      <span>All ${chosen}:</span>
-      <${Action} label="Move" title=${`Move ${chosen}`} fields=${[{ name: "destination", label: "To queue", isNeeded: true }]} run=${act((values) => values, "moved")} />
-      <${Action} label="Requeue" title=${`Requeue ${chosen}`} run=${act(() => ({ destination: queue.name }), "requeued")} text="They go to the end of this queue. Delayed messages are delivered now." />
-      <${Action} label="Delete" title=${`Delete ${chosen}?`} submit=${`Delete ${chosen}`} isDangerous run=${act(() => ({ delete: true }), "deleted")} text=${`${chosen} will be deleted permanently.`} />
+      <span>All ${countText}:</span>
+      <${DialogButton} label="Move" title=${`Move ${countText}`} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${makeAction((values) => values, "moved")} />
+      <${DialogButton} label="Requeue" title=${`Requeue ${countText}`} action=${makeAction(() => ({ destination: queue.name }), "requeued")} text="They go to the end of this queue. Delayed messages are delivered now." />
+      <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${makeAction(() => ({ delete: true }), "deleted")} text=${`${countText} will be deleted permanently.`} />
     </div>`}
   </section>`;
 }

@@ -1,67 +1,67 @@
-// The publishers and consumers that use the stream protocol, of one connection or of one stream.
+// Lists the stream protocol's publishers and consumers, for one connection or one stream.
 
 import { html } from "./html.js";
-import { path } from "./api.js";
+import { encodePath } from "./api.js";
 import { useLive } from "./live.js";
-import { Answer, Link, Name, Table } from "./parts.js";
-import { nameIn, number } from "./texts.js";
+import { Link, Loaded, Name, Table } from "./components.js";
+import { clientLabel, formatNumber } from "./format.js";
 
 const ROWS_MAX = 200;
 const STATES = { up: "reading", single_active: "active", waiting: "waiting" };
 
-const named = (name) => name && html`<${Name} of=${name} />`;
-const counted = (name, field, isMinor = false) => ({ name, isNumber: true, isMinor, show: (one) => number(one[field]) });
-/** A consumer that waits for its turn has no position yet. */
-const ifActive = (column) => ({ ...column, show: (one) => (one.active ? column.show(one) : "") });
+const optionalName = (name) => name && html`<${Name} value=${name} />`;
+const numberColumn = (name, field, isWideOnly = false) => ({ name, isNumber: true, isWideOnly, render: (row) => formatNumber(row[field]) });
+/** Leave the cell empty for an inactive consumer, which has no offset yet. */
+const ifActive = (column) => ({ ...column, render: (row) => (row.active ? column.render(row) : "") });
 const filterOf = ({ properties }) => Object.keys(properties).filter((key) => key.startsWith("filter.")).map((key) => properties[key]).join(", ");
 
-const STREAM = { name: "Stream", show: ({ queue }) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />` };
-const CONNECTION = { name: "Connection", show: ({ connection_details: { name } }) => html`<${Link} to=${["connections", name]} name=${nameIn(name)} />` };
+const STREAM_COLUMN = { name: "Stream", render: ({ queue }) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />` };
+const CONNECTION_COLUMN = { name: "Connection", render: ({ connection_details: { name } }) => html`<${Link} to=${["connections", name]} name=${clientLabel(name)} />` };
 
-const PUBLISHERS = [
-  { name: "Name", show: (one) => named(one.reference) },
-  counted("Published", "published"),
-  counted("Confirmed", "confirmed", true),
-  counted("Refused", "errored", true),
+const PUBLISHER_COLUMNS = [
+  { name: "Name", render: (publisher) => optionalName(publisher.reference) },
+  numberColumn("Published", "published"),
+  numberColumn("Confirmed", "confirmed", true),
+  numberColumn("Refused", "errored", true),
 ];
 
-const CONSUMERS = [
-  { name: "Name", isMinor: true, show: (one) => named(one.properties.name) },
-  { name: "State", show: (one) => STATES[one.activity_status] },
-  { name: "Filter", isMinor: true, show: (one) => named(filterOf(one)) },
-  ifActive(counted("Next offset", "offset", true)),
-  ifActive(counted("Behind", "offset_lag")),
-  counted("Delivered", "consumed", true),
-  counted("Credits", "credits", true),
+const CONSUMER_COLUMNS = [
+  { name: "Name", isWideOnly: true, render: (consumer) => optionalName(consumer.properties.name) },
+  { name: "State", render: (consumer) => STATES[consumer.activity_status] },
+  { name: "Filter", isWideOnly: true, render: (consumer) => optionalName(filterOf(consumer)) },
+  ifActive(numberColumn("Next offset", "offset", true)),
+  ifActive(numberColumn("Behind", "offset_lag")),
+  numberColumn("Delivered", "consumed", true),
+  numberColumn("Credits", "credits", true),
 ];
 
-const OFFSETS = [{ name: "Name", show: (one) => named(one.reference) }, counted("Offset", "offset")];
+const OFFSET_COLUMNS = [{ name: "Name", render: (row) => optionalName(row.reference) }, numberColumn("Offset", "offset")];
 
-const keyOf = (one) => JSON.stringify([one.connection_pid, one.publisher_id, one.subscription_id, one.reference]);
+const keyOf = (row) => JSON.stringify([row.connection_pid, row.publisher_id, row.subscription_id, row.reference]);
 
-/** Without a text for `empty`, an empty section is left out. */
-function Section({ title, of, columns, empty }) {
-  if (!empty && !of.data?.length) return null;
-  return html`<section><h2>${title}</h2><${Answer} of=${of}>${(rows) =>
+/** A section with a table. If it has no rows and no `emptyText`, it is left out. */
+function Section({ title, response, columns, emptyText }) {
+  if (!emptyText && !response.data?.length) return null;
+  return html`<section><h2>${title}</h2><${Loaded} response=${response}>${(rows) =>
     rows.length
       ? html`<${Table} label=${title} columns=${columns} rows=${rows.slice(0, ROWS_MAX)} keyOf=${keyOf} />
-          ${rows.length > ROWS_MAX && html`<p class="quiet">These are the first ${ROWS_MAX} of ${number(rows.length)}.</p>`}`
-      : html`<p class="quiet">${empty}</p>`
-  }</${Answer}></section>`;
+          ${rows.length > ROWS_MAX && html`<p class="quiet">These are the first ${ROWS_MAX} of ${formatNumber(rows.length)}.</p>`}`
+      : html`<p class="quiet">${emptyText}</p>`
+  }</${Loaded}></section>`;
 }
 
-export function StreamClients({ of }) {
-  const place = `/stream/connections${path(of.vhost, of.name)}`;
-  const [publishers, consumers] = useLive(`${place}/publishers`, `${place}/consumers`);
-  return html`<${Section} title="Publishers" of=${publishers} columns=${[STREAM, ...PUBLISHERS]} empty="This connection has no publishers." />
-    <${Section} title="Consumers" of=${consumers} columns=${[STREAM, ...CONSUMERS]} empty="This connection has no consumers." />`;
+export function ClientsOfConnection({ connection }) {
+  const apiPath = `/stream/connections${encodePath(connection.vhost, connection.name)}`;
+  const [publishers, consumers] = useLive(`${apiPath}/publishers`, `${apiPath}/consumers`);
+  return html`<${Section} title="Publishers" response=${publishers} columns=${[STREAM_COLUMN, ...PUBLISHER_COLUMNS]} emptyText="This connection has no publishers." />
+    <${Section} title="Consumers" response=${consumers} columns=${[STREAM_COLUMN, ...CONSUMER_COLUMNS]} emptyText="This connection has no consumers." />`;
 }
 
-export function ClientsOfStream({ of }) {
-  const place = path(of.vhost, of.name);
-  const [publishers, consumers, tracking] = useLive(`/stream/publishers${place}`, `/stream/consumers${place}`, `/stream${place}/tracking?type=offset`);
+export function ClientsOfStream({ stream }) {
+  const apiPath = encodePath(stream.vhost, stream.name);
+  const [publishers, consumers, tracking] = useLive(`/stream/publishers${apiPath}`, `/stream/consumers${apiPath}`, `/stream${apiPath}/tracking?type=offset`);
   const offsets = Object.entries(tracking.data?.offsets ?? {}).map(([reference, offset]) => ({ reference, offset }));
-  return html`<${Section} title="Stream protocol publishers" of=${publishers} columns=${[CONNECTION, ...PUBLISHERS]} />
-    <${Section} title="Stream protocol consumers" of=${consumers} columns=${[CONNECTION, ...CONSUMERS]} />
-    <${Section} title="Stored offsets" of=${{ data: offsets }} columns=${OFFSETS} />`;
+  return html`<${Section} title="Stream protocol publishers" response=${publishers} columns=${[CONNECTION_COLUMN, ...PUBLISHER_COLUMNS]} />
+    <${Section} title="Stream protocol consumers" response=${consumers} columns=${[CONNECTION_COLUMN, ...CONSUMER_COLUMNS]} />
+    <${Section} title="Stored offsets" response=${{ data: offsets }} columns=${OFFSET_COLUMNS} />`;
 }

@@ -1,2 +1,2 @@
-// Before the first paint: light or dark as it was chosen here, else as the system has it.
+// Apply the saved theme before the first paint. Without one, the system's theme applies.
 document.documentElement.dataset.theme = localStorage.getItem("leveret-theme") ?? "";

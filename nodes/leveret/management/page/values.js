@@ -1,37 +1,37 @@
-// Values that clients chose: always text in the page, whatever they are, and with exact numbers.
+// Handles values that clients supply: renders them only as text, and keeps large integers exact.
 
-/** Characters that move, turn or hide text. Those that join emojis stay. */
-const HIDDEN =
+/** Characters that move, reverse or hide text. Those that join emojis are excluded. */
+const HIDDEN_CHARACTERS =
   /(?![\n\t]|(?<=[\p{ExtPict}\p{EMod}]\ufe0f?)[\ufe0f\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{DI}]/gu;
 
-const codes = (found) =>
-  found.split("").map((unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`).join("");
+const toEscapes = (characters) =>
+  characters.split("").map((unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`).join("");
 
-/** The text with escapes such as `\u202e` for its hidden characters. */
-export const visible = (text) => text.replace(HIDDEN, codes);
+/** Replace hidden characters with escapes such as `\u202e`. */
+export const escapeHidden = (text) => text.replace(HIDDEN_CHARACTERS, toEscapes);
 
-/** `[text, isHidden]` of each part of a text: hidden characters stand alone. */
-export function parts(text) {
-  const found = [];
+/** Split text into `[text, isHidden]` segments. Each hidden character gets its own segment. */
+export function splitHidden(text) {
+  const segments = [];
   let end = 0;
-  for (const match of text.matchAll(HIDDEN)) {
-    if (match.index > end) found.push([text.slice(end, match.index), false]);
-    found.push([match[0], true]);
+  for (const match of text.matchAll(HIDDEN_CHARACTERS)) {
+    if (match.index > end) segments.push([text.slice(end, match.index), false]);
+    segments.push([match[0], true]);
     end = match.index + match[0].length;
   }
-  if (end < text.length) found.push([text.slice(end), false]);
-  return found;
+  if (end < text.length) segments.push([text.slice(end), false]);
+  return segments;
 }
 
-/** Any value as text: what isn't text already is shown as JSON. */
-export const text = (value) => (value == null ? "" : typeof value === "string" ? value : written(value));
+/** Convert any value to text. Values other than strings become JSON. */
+export const toText = (value) => (value == null ? "" : typeof value === "string" ? value : toJson(value));
 
-/** The value of a JSON document. Whole numbers that JavaScript would round become BigInts. */
-export const read = (document) =>
-  JSON.parse(document, (_, value, { source } = {}) =>
+/** Parse JSON. Integers that JavaScript would round become BigInts. */
+export const parseJson = (json) =>
+  JSON.parse(json, (_, value, { source } = {}) =>
     typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value,
   );
 
-/** The JSON document of a value that `read` gave. */
-export const written = (value, indent) =>
-  visible(JSON.stringify(value, (_, one) => (typeof one === "bigint" ? JSON.rawJSON(String(one)) : one), indent));
+/** Serialize a value as JSON, including BigInts, and escape hidden characters. */
+export const toJson = (value, indent) =>
+  escapeHidden(JSON.stringify(value, (_, item) => (typeof item === "bigint" ? JSON.rawJSON(String(item)) : item), indent));

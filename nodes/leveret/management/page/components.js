@@ -1,0 +1,227 @@
+// Components that all pages share: names, links, errors, tables, dialogs and forms.
+
+import { html, isValidElement, useEffect, useId, useLayoutEffect, useRef, useState } from "./html.js";
+import { formatNumber } from "./format.js";
+import { escapeHidden, splitHidden, toText } from "./values.js";
+
+/** Build a URL fragment from path segments, which may contain any character, and a query. */
+export function pageUrl(names, query = {}) {
+  const entries = Object.entries(query).filter(([, value]) => value !== "" && value != null);
+  const search = new URLSearchParams(entries).toString();
+  return `#${names.map((name) => `/${encodeURIComponent(name)}`).join("")}${search && "?"}${search}`;
+}
+
+/** Allow line breaks after dots, dashes and similar separators. */
+const withBreakPoints = (string) =>
+  string.split(/(?<=[^\s\d][._\-/:@])(?=\S)/).flatMap((word, index) => (index ? [html`<wbr />`, word] : [word]));
+
+/** Shows an invisible character as its escape sequence. */
+const HiddenCharacter = ({ character }) => html`<i data-code=${escapeHidden(character)}><bdi hidden>${character}</bdi></i>`;
+
+/**
+ * Shows a name or another user-supplied value. It can't change the direction of the surrounding text. If it
+ * doesn't fit, it is truncated, and the tooltip has the full value.
+ */
+export function Name({ value }) {
+  const name = toText(value);
+  return html`<bdi class="name" title=${name}>${splitHidden(name).map(([part, isHidden]) =>
+    isHidden ? html`<${HiddenCharacter} character=${part} />` : withBreakPoints(part),
+  )}</bdi>`;
+}
+
+/** A template tag that wraps each value in `Name`: withNames`Queue ${name} was deleted.` */
+export const withNames = (strings, ...names) =>
+  strings.flatMap((string, index) => (index < names.length ? [string, html`<${Name} value=${names[index]} />`] : [string]));
+
+/** Wrap a value in `Name`, unless it is empty, an element or an array. */
+const asName = (value) =>
+  !value || isValidElement(value) || Array.isArray(value) ? value : html`<${Name} value=${value} />`;
+
+/** A link to another page. Its text is `name`, or else its children. */
+export const Link = ({ to, name, children }) => html`<a href=${pageUrl(to)}>${asName(name) ?? children}</a>`;
+
+/** Show the result of an action for a few seconds, and announce it to screen readers. */
+export const showToast = (result) => dispatchEvent(new CustomEvent("leveret-toast", { detail: result }));
+
+export function ErrorMessage({ error }) {
+  if (!error) return null;
+  return html`<div class="failure" role="alert">
+    <strong>${toText(error.message ?? error.reason)}</strong>
+    ${error.remedy && html`<p>${error.remedy}</p>`}
+  </div>`;
+}
+
+/**
+ * Renders a `useLive` response with the child function, or shows a loading text or the error.
+ * While the node can't respond, the last data stays on screen, so that form input isn't lost.
+ */
+export function Loaded({ response, children }) {
+  if (!response.error && response.data === undefined) return html`<p class="quiet">Loading …</p>`;
+  return html`${!response.isRepeated && html`<${ErrorMessage} error=${response.error} />`}${response.data !== undefined && children(response.data)}`;
+}
+
+export const Empty = ({ children }) => html`<div class="empty">${children}</div>`;
+
+export const Badge = ({ kind = "", title, children }) =>
+  html`<span class=${`badge ${kind}`} title=${title}>${children}</span>`;
+
+/** A list of `[name, value]` pairs. Missing, empty and false values are left out. */
+export const DetailList = ({ entries }) => html`<dl class="facts">
+  ${entries
+    .filter(([, value]) => value != null && value !== "" && value !== false)
+    .map(([name, value]) => html`<div key=${name}><dt>${asName(name)}</dt><dd>${asName(value)}</dd></div>`)}
+</dl>`;
+
+/**
+ * A table that keeps its row elements when their values change.
+ * A column is `{name, render, sort, isNumber, isWideOnly, isLong}`. `sort` is the field that the API sorts by.
+ * `isWideOnly` hides the column on narrow screens, and `isLong` lets its text wrap.
+ */
+export function Table({ label, columns, rows, keyOf, sort, isDescending, onSort }) {
+  const focused = document.activeElement;
+  useLayoutEffect(() => {
+    // Restore the focus, which an element loses when its row moves.
+    if (focused !== document.activeElement && focused?.isConnected) {
+      focused.focus({ preventScroll: true });
+    }
+  });
+  const renderHeading = (column) => {
+    if (!column.sort || !onSort) return column.name;
+    const isSorted = sort === column.sort;
+    const nextDescending = isSorted ? !isDescending : Boolean(column.isNumber);
+    return html`<button type="button" onClick=${() => onSort(column.sort, nextDescending)}>
+      ${column.name}<span aria-hidden="true">${isSorted ? (isDescending ? " ↓" : " ↑") : ""}</span>
+    </button>`;
+  };
+  const ariaSort = (column) =>
+    column.sort && sort === column.sort ? (isDescending ? "descending" : "ascending") : undefined;
+  const cellClass = ({ isNumber, isWideOnly, isLong }) =>
+    [isNumber && "number", isWideOnly && "minor", isLong && "long"].filter(Boolean).join(" ");
+  return html`<div class="scroll" tabindex="0" role="region" aria-label=${label}>
+    <table>
+      <thead><tr>
+        ${columns.map(
+          (column) => html`<th key=${column.name} scope="col" class=${cellClass(column)} aria-sort=${ariaSort(column)}>${renderHeading(column)}</th>`,
+        )}
+      </tr></thead>
+      <tbody>
+        ${rows.map(
+          (row) => html`<tr key=${keyOf(row)}>
+            ${columns.map((column) => {
+              const value = column.render(row);
+              return html`<td key=${column.name} class=${cellClass(column)}>${column.isNumber ? value : asName(value)}</td>`;
+            })}
+          </tr>`,
+        )}
+      </tbody>
+    </table>
+  </div>`;
+}
+
+/** Previous and Next buttons for a paginated API result. */
+export function Pagination({ result, onPage }) {
+  if (result.page_count <= 1) return null;
+  const first = (result.page - 1) * result.page_size + 1;
+  return html`<nav class="pages" aria-label="Pages">
+    <button type="button" disabled=${result.page <= 1} onClick=${() => onPage(result.page - 1)}>Previous</button>
+    <span>${formatNumber(first)} to ${formatNumber(first + result.items.length - 1)} of ${formatNumber(result.filtered_count)}</span>
+    <button type="button" disabled=${result.page >= result.page_count} onClick=${() => onPage(result.page + 1)}>Next</button>
+  </nav>`;
+}
+
+/** A search field that calls `onChange` once the user stops typing. */
+export function Filter({ label, value, onChange }) {
+  const timer = useRef(0);
+  const input = useRef(null);
+  useEffect(() => {
+    if (document.activeElement !== input.current) input.current.value = value;
+  }, [value]);
+  const onInput = (event) => {
+    const text = event.target.value;
+    clearTimeout(timer.current);
+    timer.current = setTimeout(() => onChange(text), 250);
+  };
+  return html`<label class="filter">${label}
+    <input type="search" ref=${input} onInput=${onInput} autocomplete="off" spellcheck=${false} />
+  </label>`;
+}
+
+/** One field of a form. */
+export function Field({ name, label, type = "text", value, options, hint, isRequired, rows = 4, list }) {
+  const common = { name, required: isRequired, autocomplete: "off", spellcheck: false };
+  if (type === "checkbox") {
+    return html`<label class="check"><input type="checkbox" name=${name} defaultChecked=${value} /> ${label}</label>`;
+  }
+  const input =
+    type === "select"
+      ? html`<select ...${common}>
+          ${options.map(([key, text]) => html`<option value=${key} selected=${key === value}>${text}</option>`)}
+        </select>`
+      : type === "textarea"
+        ? html`<textarea ...${common} rows=${rows} defaultValue=${value}></textarea>`
+        : html`<input ...${common} type=${type} defaultValue=${value} list=${list && `${name}-known`} />`;
+  return html`<label class="field"><span>${label}</span>${input}
+    ${hint && html`<small>${hint}</small>`}
+    ${list && html`<datalist id=${`${name}-known`}>${list.map((suggestion) => html`<option value=${suggestion} />`)}</datalist>`}
+  </label>`;
+}
+
+/**
+ * A form that shows the error and keeps the input if `action` fails. `action` returns the success message.
+ * `fields` is a list, or a function that builds the list from the current values.
+ * `preview` is a function that renders the effect of the current values.
+ */
+export function Form({ fields, submitLabel, isDangerous, action, onDone, onCancel, preview, children }) {
+  const [error, setError] = useState(null);
+  const [draft, setDraft] = useState({});
+  const [isBusy, setBusy] = useState(false);
+  const onSubmit = async (event) => {
+    event.preventDefault();
+    const values = Object.fromEntries(new FormData(event.target));
+    setBusy(true);
+    setError(null);
+    try {
+      const message = await action(values);
+      onDone?.();
+      if (message) showToast(message);
+    } catch (failure) {
+      setError(failure);
+    }
+    setBusy(false);
+  };
+  const updateDraft = (event) => setDraft(Object.fromEntries(new FormData(event.currentTarget)));
+  const currentFields = typeof fields === "function" ? fields(draft) : fields;
+  return html`<form onSubmit=${onSubmit} onInput=${updateDraft} onChange=${updateDraft}>
+    ${children}
+    ${currentFields.map((field) => html`<${Field} key=${field.name} ...${field} />`)}
+    ${preview?.(draft)}
+    <${ErrorMessage} error=${error} />
+    <div class="buttons">
+      <button class=${isDangerous ? "danger" : "main"} disabled=${isBusy}>${submitLabel}</button>
+      ${onCancel && html`<button type="button" autofocus=${isDangerous && !currentFields.length} onClick=${onCancel}>Cancel</button>`}
+    </div>
+  </form>`;
+}
+
+/** A button that opens a confirmation dialog. `text` explains the effect, and `fields` are the inputs. */
+export function DialogButton({ label, title = label, text, fields = [], submitLabel = label, isDangerous, action, ariaLabel, preview }) {
+  const [isOpen, setOpen] = useState(false);
+  const dialog = useRef(null);
+  const headingId = useId();
+  useEffect(() => {
+    if (isOpen) dialog.current.showModal();
+  }, [isOpen]);
+  const onClose = () => {
+    setOpen(false);
+    document.dispatchEvent(new Event("leveret-dialog"));
+  };
+  const close = () => dialog.current?.close();
+  return html`<button type="button" class=${isDangerous && "danger-quiet"} aria-label=${ariaLabel} onClick=${() => setOpen(true)}>${label}</button>
+    ${isOpen &&
+    html`<dialog ref=${dialog} onClose=${onClose} aria-labelledby=${headingId}>
+      <h2 id=${headingId}>${title}</h2>
+      <${Form} fields=${fields} submitLabel=${submitLabel} isDangerous=${isDangerous} action=${action} preview=${preview} onDone=${close} onCancel=${close}>
+        ${text && html`<p>${text}</p>`}
+      </${Form}>
+    </dialog>`}`;
+}

@@ -1,0 +1,32 @@
+// Lists the dead-letter queues, and sends their messages back to the source queues.
+
+import { html } from "./html.js";
+import { encodePath } from "./api.js";
+import { useLive } from "./live.js";
+import { SendBack } from "./messages.js";
+import { Empty, Link, Loaded, Table } from "./components.js";
+import { useVhosts, VHOST_COLUMN, visibleColumns } from "./queues.js";
+import { formatNumber } from "./format.js";
+
+const sourceLinks = ({ vhost, dead_letters_of: names }) =>
+  names.map((name, index) => html`${index > 0 && ", "}<${Link} key=${name} to=${["queues", vhost, name]} name=${name} />`);
+
+const COLUMNS = [
+  { name: "Queue", render: (queue) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />` },
+  VHOST_COLUMN,
+  { name: "Messages", isNumber: true, render: (queue) => formatNumber(queue.messages) },
+  { name: "They come from", isLong: true, render: sourceLinks },
+  { name: "Actions", render: (queue) => queue.messages_ready > 0 && html`<${SendBack} queue=${queue} name=${`Send all back from ${queue.name}`} />` },
+];
+
+export function DeadLetters() {
+  const [deadLetterQueues] = useLive("/dead-letters");
+  const vhosts = useVhosts();
+  return html`<h1>Dead letters</h1>
+    <p>Messages become dead letters when consumers reject them, when they expire, or when a queue is full. These queues collect them. Open a message to see what happened to it.</p>
+    <${Loaded} response=${deadLetterQueues}>${(rows) =>
+      rows.length
+        ? html`<${Table} label="Queues with dead letters" columns=${visibleColumns(COLUMNS, vhosts)} rows=${rows} keyOf=${(queue) => encodePath(queue.vhost, queue.name)} />`
+        : html`<${Empty}><p>No queue collects dead letters, so they are deleted. To keep them, name a dead-letter queue when you <${Link} to=${["queues"]}>add a queue</${Link}>, or set a <${Link} to=${["policies"]}>policy</${Link}>.</p></${Empty}>`
+    }</${Loaded}>`;
+}

@@ -1,0 +1,125 @@
+// Publishes a message from the page: a new one, a sample, or a recently published one.
+
+import { html, useEffect, useRef, useState } from "./html.js";
+import { encodePath, exchangePathName, request, userName } from "./api.js";
+import { parseJson } from "./values.js";
+
+const STORAGE_KEY = "leveret-published";
+const RECENT_MAX = 10;
+/** Longer messages aren't saved as recent messages. */
+const STORED_LENGTH_MAX = 20_000;
+const LABEL_MAX = 60;
+
+const SAMPLES = {
+  "JSON order": {
+    payload: '{"order": 1042, "customer": "Ada", "items": [{"article": "hay", "count": 3}]}',
+    content_type: "application/json",
+  },
+  "Plain text": { payload: "Hello from the management page", content_type: "text/plain" },
+  "With headers": { payload: "An order from the north", headers: '{"tenant": "north", "attempt": 1}' },
+  "With a delay of a minute": { payload: "Tea is ready", headers: '{"x-delay": 60000}' },
+};
+
+export const publishFields = [
+  { name: "payload", label: "Body", type: "textarea", value: "Hello" },
+  { name: "content_type", label: "Content type", hint: "Optional, for example application/json" },
+  { name: "headers", label: "Headers", type: "textarea", rows: 2, hint: 'Optional JSON, for example {"tenant": "north"}' },
+  { name: "is_persistent", label: "Persistent: the message survives a restart", type: "checkbox", value: true },
+];
+
+/** Parse user input as a JSON object. Empty input gives an empty object. */
+export function parseJsonObject(text, name) {
+  try {
+    const fields = parseJson(text.trim() || "{}");
+    if (fields !== null && typeof fields === "object" && !Array.isArray(fields)) return fields;
+  } catch {
+    // Invalid JSON gets the error below, too.
+  }
+  throw new Error(`${name}: please write a JSON object, for example {"tenant": "north"}`);
+}
+
+/** Return the messages that this user last published from this browser. The stored value may be invalid. */
+function loadRecent() {
+  try {
+    const { user, messages } = JSON.parse(localStorage.getItem(STORAGE_KEY));
+    return user === userName ? messages.filter((stored) => typeof stored?.payload === "string").slice(0, RECENT_MAX) : [];
+  } catch {
+    return [];
+  }
+}
+
+function saveRecent(message) {
+  const text = JSON.stringify(message);
+  if (text.length > STORED_LENGTH_MAX) return;
+  const others = loadRecent().filter((stored) => JSON.stringify(stored) !== text);
+  try {
+    localStorage.setItem(STORAGE_KEY, JSON.stringify({ user: userName, messages: [message, ...others].slice(0, RECENT_MAX) }));
+  } catch {
+    // Local storage is disabled or full. The message was published anyway.
+  }
+}
+
+/** Called at logout, so that the next user of this browser can't see the messages. */
+export const clearRecentMessages = () => localStorage.removeItem(STORAGE_KEY);
+
+/** Fills a `publishFields` form with a sample or a recent message. The first option restores the user's input. */
+export function TemplateSelect() {
+  const select = useRef(null);
+  const draft = useRef(null);
+  const [recent, setRecent] = useState(loadRecent);
+  useEffect(() => {
+    const { form } = select.current;
+    const saveDraft = () => {
+      draft.current = publishFields.map(({ name, type }) => form.elements[name][type === "checkbox" ? "checked" : "value"]);
+    };
+    const onInput = ({ target }) => {
+      if (target === select.current) return;
+      select.current.value = "";
+      saveDraft();
+    };
+    const reloadRecent = () => setRecent(loadRecent());
+    saveDraft();
+    form.addEventListener("input", onInput);
+    addEventListener("leveret-published", reloadRecent);
+    return () => {
+      form.removeEventListener("input", onInput);
+      removeEventListener("leveret-published", reloadRecent);
+    };
+  }, []);
+  const fillForm = ({ target: { form, value } }) => {
+    const selected = value && JSON.parse(value);
+    publishFields.forEach(({ name, type }, index) => {
+      const fieldValue = selected ? (selected[name] ?? (type === "checkbox" || "")) : draft.current[index];
+      form.elements[name][type === "checkbox" ? "checked" : "value"] = fieldValue;
+    });
+  };
+  const option = (label, message) => {
+    const value = JSON.stringify(message);
+    return html`<option key=${value} value=${value}>${label}</option>`;
+  };
+  const labelOf = ({ payload, headers }) => {
+    const label = `${payload} ${headers ?? ""}`.trim() || "empty message";
+    return label.length > LABEL_MAX ? `${label.slice(0, LABEL_MAX - 1)}…` : label;
+  };
+  return html`<label class="field"><span>Start with</span><select ref=${select} onChange=${fillForm}>
+    <option value="">the text below</option>
+    <optgroup label="Samples">${Object.entries(SAMPLES).map(([label, message]) => option(label, message))}</optgroup>
+    ${recent.length > 0 && html`<optgroup label="Recently published from this browser">${recent.map((stored) => option(labelOf(stored), stored))}</optgroup>`}
+  </select></label>`;
+}
+
+export async function publish(vhost, exchange, key, message) {
+  const { payload, content_type, headers, is_persistent } = message;
+  const properties = { headers: parseJsonObject(headers, "Headers"), delivery_mode: is_persistent ? 2 : 1 };
+  if (content_type) properties.content_type = content_type;
+  const { routed } = await request("POST", `/exchanges${encodePath(vhost, exchangePathName(exchange))}/publish`, {
+    routing_key: key,
+    payload,
+    payload_encoding: "string",
+    properties,
+  });
+  if (!routed) throw new Error(`The message was dropped, because no queue is bound to this exchange with a matching key for “${key}”.`);
+  saveRecent({ payload, content_type, headers, is_persistent: Boolean(is_persistent) });
+  dispatchEvent(new Event("leveret-published"));
+  return "The message was published.";
+}
