@@ -1,11 +1,11 @@
-/* Reads and writes field tables and properties, for installations that have a compiled copy.
+/* Optional C speedups that read and write field tables and properties.
 
    fields.py and properties.py do the same in Python, and call these functions first. A function
-   returns None if its input is unusual or wrong. The Python code then does the work, or raises the
-   error.
+   returns None if its input is unusual or invalid. The Python code then does the work, or raises
+   the error.
 
-   Every octet that is read here comes from a stranger, so each read checks its bounds. As in
-   messages.c, only the stable ABI is used, and no Py_RETURN macro. */
+   The input is untrusted, so each read checks its bounds. Like messages.c, this module uses only
+   the stable ABI, and no Py_RETURN macro. */
 
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030b0000
@@ -13,13 +13,14 @@
 #include <stdint.h>
 #include <string.h>
 
-/* The properties from the highest flag on: shortstrs, a table, and numbers by their size. */
-static const char KINDS[] = "sst11ssss8ssss";
-enum { PROPERTIES = sizeof KINDS - 1, HEADER_MIN = 14, DEPTH_MAX = 128 };
+/* The type of each property, from the highest flag down: s is a shortstr, t a table, and a digit
+   a number of that many bytes. */
+static const char PROPERTY_TYPES[] = "sst11ssss8ssss";
+enum { PROPERTY_COUNT = sizeof PROPERTY_TYPES - 1, HEADER_MIN = 14, DEPTH_MAX = 128 };
 
-/* Below, NULL or -1 without an exception means: leave it to Python. */
+/* In the functions below, NULL or -1 without an exception means: fall back to Python. */
 static PyObject *
-or_none(PyObject *result)
+result_or_none(PyObject *result)
 {
     return result != NULL || PyErr_Occurred() ? result : Py_NewRef(Py_None);
 }
@@ -27,62 +28,62 @@ or_none(PyObject *result)
 /* Reading */
 
 typedef struct {
-    PyObject *data, *read_other;
-    const uint8_t *octets;
-    uint64_t at;
+    PyObject *source, *python_reader;
+    const uint8_t *data;
+    uint64_t offset;
 } Reader;
 
-/* Read a number that ends before `end`. `at` is never beyond `end`. */
+/* Read a big-endian number of `size` bytes. The reader's offset never passes `end`. */
 static int
-take_number(Reader *reader, uint64_t end, unsigned size, uint64_t *value)
+read_number(Reader *reader, uint64_t end, unsigned size, uint64_t *value)
 {
-    if (end - reader->at < size) {
+    if (end - reader->offset < size) {
         return -1;
     }
     for (*value = 0; size--;) {
-        *value = *value << 8 | reader->octets[reader->at++];
+        *value = *value << 8 | reader->data[reader->offset++];
     }
     return 0;
 }
 
-/* Read a length, and check that so many octets follow before `end`. */
+/* Read a length, and check that this many bytes follow before `end`. */
 static int
-take_length(Reader *reader, uint64_t end, unsigned size, uint64_t *length)
+read_length(Reader *reader, uint64_t end, unsigned size, uint64_t *length)
 {
-    return take_number(reader, end, size, length) < 0 || *length > end - reader->at ? -1 : 0;
+    return read_number(reader, end, size, length) < 0 || *length > end - reader->offset ? -1 : 0;
 }
 
 static PyObject *
-take_text(Reader *reader, uint64_t end, unsigned size)
+read_string(Reader *reader, uint64_t end, unsigned size)
 {
     uint64_t length;
-    if (take_length(reader, end, size, &length) < 0) {
+    if (read_length(reader, end, size, &length) < 0) {
         return NULL;
     }
-    const char *text = (const char *)reader->octets + reader->at;
-    reader->at += length;
+    const char *text = (const char *)reader->data + reader->offset;
+    reader->offset += length;
     return PyUnicode_DecodeUTF8(text, (Py_ssize_t)length, "surrogateescape");
 }
 
-static PyObject *take_value(Reader *reader, uint64_t end, long depth);
+static PyObject *read_value(Reader *reader, uint64_t end, long depth);
 
-/* Read a table, or an array. */
+/* Read a table or an array. */
 static PyObject *
-take_items(Reader *reader, uint64_t end, long depth, int is_table)
+read_container(Reader *reader, uint64_t end, long depth, int is_table)
 {
     uint64_t length;
-    if (depth <= 0 || take_length(reader, end, 4, &length) < 0) {
+    if (depth <= 0 || read_length(reader, end, 4, &length) < 0) {
         return NULL;
     }
-    end = reader->at + length;
+    end = reader->offset + length;
     PyObject *items = is_table ? PyDict_New() : PyList_New(0);
-    while (items != NULL && reader->at < end) {
-        PyObject *name = is_table ? take_text(reader, end, 1) : NULL;
-        PyObject *value = is_table && name == NULL ? NULL : take_value(reader, end, depth);
+    while (items != NULL && reader->offset < end) {
+        PyObject *name = is_table ? read_string(reader, end, 1) : NULL;
+        PyObject *value = is_table && name == NULL ? NULL : read_value(reader, end, depth);
         int failed = value == NULL;
         if (!failed && is_table) {
-            int is_known = PyDict_Contains(items, name);
-            failed = is_known < 0 || (!is_known && PyDict_SetItem(items, name, value) < 0);
+            int is_duplicate = PyDict_Contains(items, name);
+            failed = is_duplicate < 0 || (!is_duplicate && PyDict_SetItem(items, name, value) < 0);
         }
         else if (!failed) {
             failed = PyList_Append(items, value) < 0;
@@ -96,18 +97,18 @@ take_items(Reader *reader, uint64_t end, long depth, int is_table)
     return items;
 }
 
-/* Have Python read a value of a type that needs one of its classes. */
+/* Call back into Python for a value whose type needs a Python class. */
 static PyObject *
-take_other(Reader *reader, uint64_t end, long depth)
+read_in_python(Reader *reader, uint64_t end, long depth)
 {
-    unsigned long long after;
+    unsigned long long next_offset;
     PyObject *value = NULL;
-    PyObject *pair = PyObject_CallFunction(reader->read_other, "OKKl", reader->data,
-                                           (unsigned long long)reader->at - 1,
+    PyObject *pair = PyObject_CallFunction(reader->python_reader, "OKKl", reader->source,
+                                           (unsigned long long)reader->offset - 1,
                                            (unsigned long long)end, depth);
-    if (pair != NULL && PyArg_ParseTuple(pair, "OK", &value, &after) && after >= reader->at
-        && after <= end) {
-        reader->at = after;
+    if (pair != NULL && PyArg_ParseTuple(pair, "OK", &value, &next_offset)
+        && next_offset >= reader->offset && next_offset <= end) {
+        reader->offset = next_offset;
         Py_INCREF(value);
     }
     else {
@@ -118,33 +119,33 @@ take_other(Reader *reader, uint64_t end, long depth)
 }
 
 static PyObject *
-take_value(Reader *reader, uint64_t end, long depth)
+read_value(Reader *reader, uint64_t end, long depth)
 {
     uint64_t tag, bits;
     double real;
-    if (take_number(reader, end, 1, &tag) < 0) {
+    if (read_number(reader, end, 1, &tag) < 0) {
         return NULL;
     }
     switch (tag) {
     case 'S':
-        return take_text(reader, end, 4);
+        return read_string(reader, end, 4);
     case 'V':
         return Py_NewRef(Py_None);
     case 't':
-        return take_number(reader, end, 1, &bits) < 0 ? NULL : PyBool_FromLong(bits != 0);
+        return read_number(reader, end, 1, &bits) < 0 ? NULL : PyBool_FromLong(bits != 0);
     case 'I':
-        return take_number(reader, end, 4, &bits) < 0 ? NULL : PyLong_FromLong((int32_t)bits);
+        return read_number(reader, end, 4, &bits) < 0 ? NULL : PyLong_FromLong((int32_t)bits);
     case 'd':
-        if (take_number(reader, end, 8, &bits) < 0) {
+        if (read_number(reader, end, 8, &bits) < 0) {
             return NULL;
         }
         memcpy(&real, &bits, sizeof real);
         return PyFloat_FromDouble(real);
     case 'F':
     case 'A':
-        return take_items(reader, end, depth - 1, tag == 'F');
+        return read_container(reader, end, depth - 1, tag == 'F');
     default:
-        return take_other(reader, end, depth);
+        return read_in_python(reader, end, depth);
     }
 }
 
@@ -152,35 +153,37 @@ static PyObject *
 read_table(PyObject *self, PyObject *args)
 {
     Reader reader;
-    Py_ssize_t offset;
+    Py_ssize_t start_offset;
     long depth;
-    if (!PyArg_ParseTuple(args, "OnlO", &reader.data, &offset, &depth, &reader.read_other)) {
+    if (!PyArg_ParseTuple(args, "OnlO", &reader.source, &start_offset, &depth,
+                          &reader.python_reader)) {
         return NULL;
     }
-    if (!PyBytes_CheckExact(reader.data) || offset < 0 || offset > PyBytes_Size(reader.data)
-        || depth > DEPTH_MAX) {
-        return or_none(NULL);
+    if (!PyBytes_CheckExact(reader.source) || start_offset < 0
+        || start_offset > PyBytes_Size(reader.source) || depth > DEPTH_MAX) {
+        return result_or_none(NULL);
     }
-    reader.octets = (const uint8_t *)PyBytes_AsString(reader.data);
-    reader.at = (uint64_t)offset;
-    PyObject *table = take_items(&reader, (uint64_t)PyBytes_Size(reader.data), depth, 1);
-    return or_none(table == NULL ? NULL : Py_BuildValue("NK", table, (unsigned long long)reader.at));
+    reader.data = (const uint8_t *)PyBytes_AsString(reader.source);
+    reader.offset = (uint64_t)start_offset;
+    PyObject *table = read_container(&reader, (uint64_t)PyBytes_Size(reader.source), depth, 1);
+    return result_or_none(
+        table == NULL ? NULL : Py_BuildValue("NK", table, (unsigned long long)reader.offset));
 }
 
 static PyObject *
-take_property(Reader *reader, uint64_t end, char kind)
+read_property(Reader *reader, uint64_t end, char kind)
 {
-    uint64_t value = reader->at, length;
+    uint64_t value = reader->offset, length;
     if (kind == 's') {
-        return take_text(reader, end, 1);
+        return read_string(reader, end, 1);
     }
     if (kind == 't') {
-        if (take_length(reader, end, 4, &length) < 0) {
+        if (read_length(reader, end, 4, &length) < 0) {
             return NULL;
         }
-        reader->at += length;
+        reader->offset += length;
     }
-    else if (take_number(reader, end, (unsigned)(kind - '0'), &value) < 0) {
+    else if (read_number(reader, end, (unsigned)(kind - '0'), &value) < 0) {
         return NULL;
     }
     return PyLong_FromUnsignedLongLong(value);
@@ -190,81 +193,81 @@ static PyObject *
 read_properties(PyObject *self, PyObject *header)
 {
     if (!PyBytes_CheckExact(header) || PyBytes_Size(header) < HEADER_MIN) {
-        return or_none(NULL);
+        return result_or_none(NULL);
     }
     Reader reader = {header, NULL, (const uint8_t *)PyBytes_AsString(header), HEADER_MIN};
     uint64_t end = (uint64_t)PyBytes_Size(header);
-    unsigned flags = (unsigned)reader.octets[12] << 8 | reader.octets[13];
-    PyObject *values = flags & 3 ? NULL : PyTuple_New(PROPERTIES);
-    for (int i = 0; values != NULL && i < PROPERTIES; i++) {
-        PyObject *value = flags & 0x8000 >> i ? take_property(&reader, end, KINDS[i])
+    unsigned flags = (unsigned)reader.data[12] << 8 | reader.data[13];
+    PyObject *values = flags & 3 ? NULL : PyTuple_New(PROPERTY_COUNT);
+    for (int i = 0; values != NULL && i < PROPERTY_COUNT; i++) {
+        PyObject *value = flags & 0x8000 >> i ? read_property(&reader, end, PROPERTY_TYPES[i])
                                               : Py_NewRef(Py_None);
         if (value == NULL || PyTuple_SetItem(values, i, value) < 0) {
             Py_CLEAR(values);
         }
     }
-    if (reader.at != end) {
+    if (reader.offset != end) {
         Py_CLEAR(values);
     }
-    return or_none(values);
+    return result_or_none(values);
 }
 
-/* Writing. Only exact built-in types are written, so no Python code runs meanwhile. */
+/* Writing. Only exact built-in types are accepted, so no Python code runs during a write. */
 
 typedef struct {
-    uint8_t octets[8192]; /* Python writes what is longer. */
+    uint8_t data[8192]; /* Longer headers fall back to Python. */
     size_t size;
 } Writer;
 
 static void
-set_number(uint8_t *to, uint64_t value, size_t size)
+store_number(uint8_t *dest, uint64_t value, size_t size)
 {
     for (; size--; value >>= 8) {
-        to[size] = (uint8_t)value;
+        dest[size] = (uint8_t)value;
     }
 }
 
 static int
-put_number(Writer *writer, uint64_t value, size_t size)
+write_number(Writer *writer, uint64_t value, size_t size)
 {
-    if (sizeof writer->octets - writer->size < size) {
+    if (sizeof writer->data - writer->size < size) {
         return -1;
     }
-    set_number(writer->octets + writer->size, value, size);
+    store_number(writer->data + writer->size, value, size);
     writer->size += size;
     return 0;
 }
 
 static int
-put_tagged(Writer *writer, char tag, uint64_t value, size_t size)
+write_tagged(Writer *writer, char tag, uint64_t value, size_t size)
 {
-    return put_number(writer, (uint64_t)tag, 1) < 0 ? -1 : put_number(writer, value, size);
+    return write_number(writer, (uint64_t)tag, 1) < 0 ? -1 : write_number(writer, value, size);
 }
 
 static int
-put_text(Writer *writer, PyObject *text, size_t size)
+write_string(Writer *writer, PyObject *text, size_t size)
 {
     Py_ssize_t length;
     if (!PyUnicode_CheckExact(text) || PyUnicode_GetLength(text) > (Py_ssize_t)sizeof *writer) {
         return -1;
     }
-    const char *octets = PyUnicode_AsUTF8AndSize(text, &length);
-    if (octets == NULL) {
-        PyErr_Clear(); /* surrogates */
+    const char *data = PyUnicode_AsUTF8AndSize(text, &length);
+    if (data == NULL) {
+        PyErr_Clear(); /* The string contains surrogates. */
         return -1;
     }
-    if ((size == 1 && length > 255) || put_number(writer, (uint64_t)length, size) < 0
-        || sizeof writer->octets - writer->size < (size_t)length) {
+    if ((size == 1 && length > 255) || write_number(writer, (uint64_t)length, size) < 0
+        || sizeof writer->data - writer->size < (size_t)length) {
         return -1;
     }
-    memcpy(writer->octets + writer->size, octets, (size_t)length);
+    memcpy(writer->data + writer->size, data, (size_t)length);
     writer->size += (size_t)length;
     return 0;
 }
 
-/* Whether a value is a plain int of at most 64 bits with its sign. */
+/* Return whether `value` is a plain int that fits in 64 signed bits, and store it in `number`. */
 static int
-is_integer(PyObject *value, long long *number)
+as_int64(PyObject *value, long long *number)
 {
     int overflow = 1;
     if (PyLong_CheckExact(value)) {
@@ -273,79 +276,80 @@ is_integer(PyObject *value, long long *number)
     return !overflow;
 }
 
-static int put_value(Writer *writer, PyObject *value, long depth);
+static int write_value(Writer *writer, PyObject *value, long depth);
 
-/* Write a dict, a list or a tuple, after its length. */
+/* Write a dict, list or tuple, prefixed with its length. */
 static int
-put_items(Writer *writer, PyObject *items, long depth)
+write_container(Writer *writer, PyObject *items, long depth)
 {
     size_t start = writer->size;
-    int failed = depth <= 0 || put_number(writer, 0, 4) < 0;
+    int failed = depth <= 0 || write_number(writer, 0, 4) < 0;
     if (PyDict_CheckExact(items)) {
         PyObject *name, *value;
-        for (Py_ssize_t at = 0; !failed && PyDict_Next(items, &at, &name, &value);) {
-            failed = put_text(writer, name, 1) < 0 || put_value(writer, value, depth) < 0;
+        for (Py_ssize_t offset = 0; !failed && PyDict_Next(items, &offset, &name, &value);) {
+            failed = write_string(writer, name, 1) < 0 || write_value(writer, value, depth) < 0;
         }
     }
     else {
         PyObject *(*item)(PyObject *, Py_ssize_t) = PyList_CheckExact(items) ? PyList_GetItem
                                                                              : PyTuple_GetItem;
-        for (Py_ssize_t at = 0; !failed && at < PyObject_Size(items); at++) {
-            failed = put_value(writer, item(items, at), depth) < 0;
+        for (Py_ssize_t offset = 0; !failed && offset < PyObject_Size(items); offset++) {
+            failed = write_value(writer, item(items, offset), depth) < 0;
         }
     }
     if (failed) {
         return -1;
     }
-    set_number(writer->octets + start, writer->size - start - 4, 4);
+    store_number(writer->data + start, writer->size - start - 4, 4);
     return 0;
 }
 
 static int
-put_value(Writer *writer, PyObject *value, long depth)
+write_value(Writer *writer, PyObject *value, long depth)
 {
     long long number;
     if (PyUnicode_CheckExact(value)) {
-        return put_number(writer, 'S', 1) < 0 ? -1 : put_text(writer, value, 4);
+        return write_number(writer, 'S', 1) < 0 ? -1 : write_string(writer, value, 4);
     }
     if (value == Py_None) {
-        return put_number(writer, 'V', 1);
+        return write_number(writer, 'V', 1);
     }
     if (PyBool_Check(value)) {
-        return put_tagged(writer, 't', value == Py_True, 1);
+        return write_tagged(writer, 't', value == Py_True, 1);
     }
-    if (is_integer(value, &number)) {
+    if (as_int64(value, &number)) {
         int is_long = number < INT32_MIN || number > INT32_MAX;
-        return put_tagged(writer, is_long ? 'l' : 'I', (uint64_t)number, is_long ? 8 : 4);
+        return write_tagged(writer, is_long ? 'l' : 'I', (uint64_t)number, is_long ? 8 : 4);
     }
     if (PyFloat_CheckExact(value)) {
         double real = PyFloat_AsDouble(value);
         uint64_t bits;
         memcpy(&bits, &real, sizeof bits);
-        return put_tagged(writer, 'd', bits, 8);
+        return write_tagged(writer, 'd', bits, 8);
     }
     int is_table = PyDict_CheckExact(value);
     if (!is_table && !PyList_CheckExact(value) && !PyTuple_CheckExact(value)) {
         return -1;
     }
-    return put_number(writer, is_table ? 'F' : 'A', 1) < 0 ? -1
-                                                           : put_items(writer, value, depth - 1);
+    return write_number(writer, is_table ? 'F' : 'A', 1) < 0
+               ? -1
+               : write_container(writer, value, depth - 1);
 }
 
 static int
-put_property(Writer *writer, PyObject *value, char kind)
+write_property(Writer *writer, PyObject *value, char kind)
 {
     long long number;
     if (kind == 's') {
-        return put_text(writer, value, 1);
+        return write_string(writer, value, 1);
     }
     if (kind == 't') {
-        return PyDict_CheckExact(value) ? put_items(writer, value, DEPTH_MAX) : -1;
+        return PyDict_CheckExact(value) ? write_container(writer, value, DEPTH_MAX) : -1;
     }
-    if (!is_integer(value, &number) || number < 0 || (kind == '1' && number > 255)) {
+    if (!as_int64(value, &number) || number < 0 || (kind == '1' && number > 255)) {
         return -1;
     }
-    return put_number(writer, (uint64_t)number, (size_t)(kind - '0'));
+    return write_number(writer, (uint64_t)number, (size_t)(kind - '0'));
 }
 
 static PyObject *
@@ -356,25 +360,25 @@ write_properties(PyObject *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "O!O", &PyTuple_Type, &values, &size)) {
         return NULL;
     }
-    if (PyTuple_Size(values) != PROPERTIES || !is_integer(size, &body_size) || body_size < 0) {
-        return or_none(NULL);
+    if (PyTuple_Size(values) != PROPERTY_COUNT || !as_int64(size, &body_size) || body_size < 0) {
+        return result_or_none(NULL);
     }
     Writer writer;
     writer.size = HEADER_MIN;
     unsigned flags = 0;
-    for (int i = 0; i < PROPERTIES; i++) {
+    for (int i = 0; i < PROPERTY_COUNT; i++) {
         PyObject *value = PyTuple_GetItem(values, i);
         if (value != Py_None) {
             flags |= 0x8000 >> i;
-            if (put_property(&writer, value, KINDS[i]) < 0) {
-                return or_none(NULL);
+            if (write_property(&writer, value, PROPERTY_TYPES[i]) < 0) {
+                return result_or_none(NULL);
             }
         }
     }
-    set_number(writer.octets, 60 << 16, 4);
-    set_number(writer.octets + 4, (uint64_t)body_size, 8);
-    set_number(writer.octets + 12, flags, 2);
-    return PyBytes_FromStringAndSize((const char *)writer.octets, (Py_ssize_t)writer.size);
+    store_number(writer.data, 60 << 16, 4);
+    store_number(writer.data + 4, (uint64_t)body_size, 8);
+    store_number(writer.data + 12, flags, 2);
+    return PyBytes_FromStringAndSize((const char *)writer.data, (Py_ssize_t)writer.size);
 }
 
 static PyMethodDef functions[] = {

@@ -1,12 +1,12 @@
-/* The functions of messages.py in C, for installations that have a compiled copy.
+/* Optional C versions of the functions in messages.py.
 
-   Every octet that is read here comes from a stranger. `frame_at` alone decides whether a frame
-   lies whole in the chunk, and all else reads within the payload that it gave. Whatever is unusual
-   or wrong is left where it is: the caller goes on there in Python, and that gives the errors.
+   The input is untrusted. Only `parse_frame` decides whether a frame lies completely within the
+   chunk, and all other code reads only within the payload that it returns. Parsing stops at
+   anything unusual or invalid. The caller continues from there in Python, which raises the errors.
 
-   Only the stable ABI is used, so that one compiled module serves every Python from 3.11 on.
-   Py_RETURN_TRUE and Py_RETURN_FALSE would break that: compiled with a newer Python's headers, they
-   don't count the reference that 3.11 counts. */
+   Only the stable ABI is used, so that one compiled module works on every Python from 3.11 on.
+   Py_RETURN_TRUE and Py_RETURN_FALSE would break that: with a newer Python's headers, they skip
+   the reference count increment that 3.11 needs. */
 
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030b0000
@@ -17,143 +17,146 @@
 enum { METHOD = 1, HEADER = 2, BODY = 3, FRAME_END = 0xCE };
 enum { PUBLISH = 60 << 16 | 40, DELIVER = 60 << 16 | 60, ACK = 60 << 16 | 80 };
 
-/* A class of events.py, and the descriptors of its slots in the order of its arguments. */
+/* A class from events.py, with its slot descriptors in the order of its arguments. */
 typedef struct {
     PyObject *type;
     PyObject *slots[7];
-} Shape;
+} EventClass;
 
 typedef struct {
-    Shape publish, delivery, ack;
-    descrsetfunc set;
-} Module;
+    EventClass publish, delivery, ack;
+    descrsetfunc set_slot;
+} ModuleState;
 
 typedef struct {
-    const uint8_t *octets;
+    const uint8_t *data;
     uint64_t size;
-} Octets;
+} Span;
 
 typedef struct {
     int kind;
     unsigned channel;
-    Octets payload;
+    Span payload;
     uint64_t end;
 } Frame;
 
 static uint64_t
-number(const uint8_t *octets, int size)
+read_number(const uint8_t *data, int size)
 {
     uint64_t value = 0;
     for (int i = 0; i < size; i++) {
-        value = value << 8 | octets[i];
+        value = value << 8 | data[i];
     }
     return value;
 }
 
 static uint8_t *
-put_number(uint8_t *to, uint64_t value, int size)
+write_number(uint8_t *dest, uint64_t value, int size)
 {
     for (int i = size; i--; value >>= 8) {
-        to[i] = (uint8_t)value;
+        dest[i] = (uint8_t)value;
     }
-    return to + size;
+    return dest + size;
 }
 
 static uint8_t *
-put(uint8_t *to, const uint8_t *octets, uint64_t size)
+write_bytes(uint8_t *dest, const uint8_t *data, uint64_t size)
 {
-    memcpy(to, octets, size);
-    return to + size;
+    memcpy(dest, data, size);
+    return dest + size;
 }
 
 static uint8_t *
-put_head(uint8_t *to, int kind, unsigned channel, uint64_t size)
+write_frame_header(uint8_t *dest, int kind, unsigned channel, uint64_t size)
 {
-    *to = (uint8_t)kind;
-    return put_number(put_number(to + 1, channel, 2), size, 4);
+    *dest = (uint8_t)kind;
+    return write_number(write_number(dest + 1, channel, 2), size, 4);
 }
 
-/* Whether a whole frame of an allowed size begins at `at`. */
+/* Parse the frame at `offset`. Return 0 unless it is complete, valid and within the size limit. */
 static int
-frame_at(Octets chunk, uint64_t at, uint64_t payload_max, Frame *frame)
+parse_frame(Span chunk, uint64_t offset, uint64_t payload_max, Frame *frame)
 {
-    if (chunk.size - at < 8) {
+    if (chunk.size - offset < 8) {
         return 0;
     }
-    const uint8_t *head = chunk.octets + at;
-    uint64_t size = number(head + 3, 4);
-    if (size > payload_max || size > chunk.size - at - 8 || head[7 + size] != FRAME_END) {
+    const uint8_t *head = chunk.data + offset;
+    uint64_t size = read_number(head + 3, 4);
+    if (size > payload_max || size > chunk.size - offset - 8 || head[7 + size] != FRAME_END) {
         return 0;
     }
-    *frame = (Frame){head[0], (unsigned)number(head + 1, 2), {head + 7, size}, at + 8 + size};
+    *frame =
+        (Frame){head[0], (unsigned)read_number(head + 1, 2), {head + 7, size}, offset + 8 + size};
     return 1;
 }
 
-/* Whether the octets are two shortstrs and nothing else. */
+/* Return whether `route` consists of exactly two shortstrs: the exchange and the routing key. */
 static int
-is_route(Octets route)
+is_route(Span route)
 {
     if (route.size < 2) {
         return 0;
     }
-    uint64_t key_at = 1 + (uint64_t)route.octets[0];
-    return key_at < route.size && key_at + 1 + route.octets[key_at] == route.size;
+    uint64_t key_offset = 1 + (uint64_t)route.data[0];
+    return key_offset < route.size && key_offset + 1 + route.data[key_offset] == route.size;
 }
 
 /* The same as `properties.is_well_formed`. */
 static int
-is_well_formed(Octets header)
+is_well_formed(Span header)
 {
-    /* Shortstrs, a table, and numbers by their size, from the highest flag on. */
-    static const char kinds[] = "sst11ssss8ssss";
+    /* The type of each property, from the highest flag down: s is a shortstr, t a table, and a
+       digit a number of that many bytes. */
+    static const char property_types[] = "sst11ssss8ssss";
     if (header.size < 14) {
         return 0;
     }
-    unsigned flags = (unsigned)number(header.octets + 12, 2);
+    unsigned flags = (unsigned)read_number(header.data + 12, 2);
     if (flags & 3) {
         return 0;
     }
-    uint64_t at = 14;
-    for (int i = 0; kinds[i]; i++) {
+    uint64_t offset = 14;
+    for (int i = 0; property_types[i]; i++) {
         if (!(flags & 0x8000 >> i)) {
             continue;
         }
-        if (kinds[i] == 's') {
-            if (at >= header.size) {
+        if (property_types[i] == 's') {
+            if (offset >= header.size) {
                 return 0;
             }
-            at += 1 + (uint64_t)header.octets[at];
+            offset += 1 + (uint64_t)header.data[offset];
         }
-        else if (kinds[i] == 't') {
-            if (at + 4 > header.size) {
+        else if (property_types[i] == 't') {
+            if (offset + 4 > header.size) {
                 return 0;
             }
-            at += 4 + number(header.octets + at, 4);
+            offset += 4 + read_number(header.data + offset, 4);
         }
         else {
-            at += (uint64_t)(kinds[i] - '0');
+            offset += (uint64_t)(property_types[i] - '0');
         }
     }
-    return at == header.size;
+    return offset == header.size;
 }
 
-/* Make `*known` the bytes object of these octets, and return it, borrowed. Neighbouring messages
-   mostly have the same route, so that the object of the one before serves again. */
+/* Return a borrowed bytes object equal to `wanted`, reusing `*cache` if it matches. Consecutive
+   messages usually have the same route, so this saves allocations. */
 static PyObject *
-same_or_new(PyObject **known, Octets wanted)
+cached_bytes(PyObject **cache, Span wanted)
 {
-    if (*known != NULL && (uint64_t)PyBytes_Size(*known) == wanted.size
-        && memcmp(PyBytes_AsString(*known), wanted.octets, wanted.size) == 0) {
-        return *known;
+    if (*cache != NULL && (uint64_t)PyBytes_Size(*cache) == wanted.size
+        && memcmp(PyBytes_AsString(*cache), wanted.data, wanted.size) == 0) {
+        return *cache;
     }
-    Py_XDECREF(*known);
-    *known = PyBytes_FromStringAndSize((const char *)wanted.octets, (Py_ssize_t)wanted.size);
-    return *known;
+    Py_XDECREF(*cache);
+    *cache = PyBytes_FromStringAndSize((const char *)wanted.data, (Py_ssize_t)wanted.size);
+    return *cache;
 }
 
-/* Append an event with these values, which are taken over; one that is NULL is an error. */
+/* Build an event from `values` and append it. Steals their references; a NULL value is an error. */
 static int
-append(Module *module, PyObject *events, Shape *shape, PyObject *type, int count, PyObject **values)
+append_event(ModuleState *module, PyObject *events, EventClass *event_class, PyObject *type,
+             int count, PyObject **values)
 {
     int failed = 0;
     for (int i = 0; i < count; i++) {
@@ -162,7 +165,7 @@ append(Module *module, PyObject *events, Shape *shape, PyObject *type, int count
     PyObject *event = failed ? NULL : PyType_GenericAlloc((PyTypeObject *)type, 0);
     failed = event == NULL;
     for (int i = 0; i < count; i++) {
-        failed = failed || module->set(shape->slots[i], event, values[i]) < 0;
+        failed = failed || module->set_slot(event_class->slots[i], event, values[i]) < 0;
         Py_XDECREF(values[i]);
     }
     failed = failed || PyList_Append(events, event) < 0;
@@ -173,7 +176,7 @@ append(Module *module, PyObject *events, Shape *shape, PyObject *type, int count
 static PyObject *
 take_messages(PyObject *self, PyObject *const *args, Py_ssize_t count)
 {
-    Module *module = PyModule_GetState(self);
+    ModuleState *module = PyModule_GetState(self);
     if (count != 7 || !PyBytes_Check(args[0]) || !PyList_Check(args[2])
         || !(args[4] == Py_None || args[4] == module->publish.type
              || (PyType_Check(args[4])
@@ -182,114 +185,120 @@ take_messages(PyObject *self, PyObject *const *args, Py_ssize_t count)
         PyErr_SetString(PyExc_TypeError, "take_messages: wrong arguments");
         return NULL;
     }
-    Octets chunk = {(const uint8_t *)PyBytes_AsString(args[0]), (uint64_t)PyBytes_Size(args[0])};
-    uint64_t at = PyLong_AsUnsignedLongLong(args[1]);
-    PyObject *events = args[2], *idle = args[3], *type = args[4];
+    Span chunk = {(const uint8_t *)PyBytes_AsString(args[0]), (uint64_t)PyBytes_Size(args[0])};
+    uint64_t offset = PyLong_AsUnsignedLongLong(args[1]);
+    PyObject *events = args[2], *idle_channels = args[3], *type = args[4];
     uint64_t payload_max = PyLong_AsUnsignedLongLong(args[5]);
     uint64_t body_max = PyLong_AsUnsignedLongLong(args[6]);
     if (PyErr_Occurred()) {
         return NULL;
     }
-    if (at > chunk.size) {
+    if (offset > chunk.size) {
         PyErr_SetString(PyExc_ValueError, "take_messages: beyond the end");
         return NULL;
     }
     uint64_t wanted = type == module->publish.type ? PUBLISH : DELIVER;
-    PyObject *number_of_channel = NULL, *route = NULL, *header = NULL, *tag = NULL;
+    PyObject *channel_object = NULL, *route = NULL, *header = NULL, *tag = NULL;
     unsigned channel = 0;
     int failed = 0;
     Frame method, head, body;
-    while (!failed && frame_at(chunk, at, payload_max, &method) && method.kind == METHOD
+    while (!failed && parse_frame(chunk, offset, payload_max, &method) && method.kind == METHOD
            && method.payload.size >= 9) {
-        if (number_of_channel == NULL || method.channel != channel) {
-            Py_XDECREF(number_of_channel);
+        if (channel_object == NULL || method.channel != channel) {
+            Py_XDECREF(channel_object);
             channel = method.channel;
-            number_of_channel = PyLong_FromUnsignedLong(channel);
-            int is_idle = number_of_channel == NULL ? -1 : PySet_Contains(idle, number_of_channel);
+            channel_object = PyLong_FromUnsignedLong(channel);
+            int is_idle =
+                channel_object == NULL ? -1 : PySet_Contains(idle_channels, channel_object);
             failed = is_idle < 0;
             if (is_idle < 1) {
                 break;
             }
         }
-        const uint8_t *arguments = method.payload.octets + 4;
-        uint64_t left = method.payload.size - 4, id = number(method.payload.octets, 4);
-        if (id == ACK && left == 9) {
+        const uint8_t *arguments = method.payload.data + 4;
+        uint64_t remaining = method.payload.size - 4, id = read_number(method.payload.data, 4);
+        if (id == ACK && remaining == 9) {
             PyObject *values[] = {
-                Py_NewRef(number_of_channel),
-                PyLong_FromUnsignedLongLong(number(arguments, 8)),
+                Py_NewRef(channel_object),
+                PyLong_FromUnsignedLongLong(read_number(arguments, 8)),
                 PyBool_FromLong(arguments[8] & 1),
             };
-            failed = append(module, events, &module->ack, module->ack.type, 3, values) < 0;
-            at = method.end;
+            failed = append_event(module, events, &module->ack, module->ack.type, 3, values) < 0;
+            offset = method.end;
             continue;
         }
-        if (type == Py_None || id != wanted || !frame_at(chunk, method.end, payload_max, &head)
-            || !frame_at(chunk, head.end, payload_max, &body) || head.kind != HEADER
+        if (type == Py_None || id != wanted || !parse_frame(chunk, method.end, payload_max, &head)
+            || !parse_frame(chunk, head.end, payload_max, &body) || head.kind != HEADER
             || body.kind != BODY || head.channel != channel || body.channel != channel
-            || !is_well_formed(head.payload) || number(head.payload.octets, 4) != 60 << 16
-            || number(head.payload.octets + 4, 8) != body.payload.size || body.payload.size == 0
+            || !is_well_formed(head.payload) || read_number(head.payload.data, 4) != 60 << 16
+            || read_number(head.payload.data + 4, 8) != body.payload.size || body.payload.size == 0
             || body.payload.size > body_max) {
             break;
         }
-        Octets where, consumer = {arguments, 0};
+        Span route_span, consumer = {arguments, 0};
         if (id == PUBLISH) {
-            where = (Octets){arguments + 2, left - 3};
+            route_span = (Span){arguments + 2, remaining - 3};
         }
         else {
-            consumer = (Octets){arguments + 1, arguments[0]};
-            if (left < consumer.size + 10) {
+            consumer = (Span){arguments + 1, arguments[0]};
+            if (remaining < consumer.size + 10) {
                 break;
             }
-            where = (Octets){arguments + consumer.size + 10, left - consumer.size - 10};
+            route_span = (Span){arguments + consumer.size + 10, remaining - consumer.size - 10};
         }
-        if (!is_route(where)) {
+        if (!is_route(route_span)) {
             break;
         }
         PyObject *content[] = {
-            Py_XNewRef(same_or_new(&route, where)),
-            Py_XNewRef(same_or_new(&header, head.payload)),
-            PyBytes_FromStringAndSize((const char *)body.payload.octets,
+            Py_XNewRef(cached_bytes(&route, route_span)),
+            Py_XNewRef(cached_bytes(&header, head.payload)),
+            PyBytes_FromStringAndSize((const char *)body.payload.data,
                                       (Py_ssize_t)body.payload.size),
         };
         if (id == PUBLISH) {
-            int bits = arguments[left - 1];
+            int bits = arguments[remaining - 1];
             PyObject *values[] = {
-                Py_NewRef(number_of_channel), content[0], PyBool_FromLong(bits & 1),
+                Py_NewRef(channel_object), content[0], PyBool_FromLong(bits & 1),
                 PyBool_FromLong(bits & 2), content[1], content[2],
             };
-            failed = append(module, events, &module->publish, type, 6, values) < 0;
+            failed = append_event(module, events, &module->publish, type, 6, values) < 0;
         }
         else {
-            const uint8_t *delivery = consumer.octets + consumer.size;
+            const uint8_t *delivery = consumer.data + consumer.size;
             PyObject *values[] = {
-                Py_NewRef(number_of_channel), Py_XNewRef(same_or_new(&tag, consumer)),
-                PyLong_FromUnsignedLongLong(number(delivery, 8)), PyBool_FromLong(delivery[8] & 1),
-                content[0], content[1], content[2],
+                Py_NewRef(channel_object),
+                Py_XNewRef(cached_bytes(&tag, consumer)),
+                PyLong_FromUnsignedLongLong(read_number(delivery, 8)),
+                PyBool_FromLong(delivery[8] & 1),
+                content[0],
+                content[1],
+                content[2],
             };
-            failed = append(module, events, &module->delivery, type, 7, values) < 0;
+            failed = append_event(module, events, &module->delivery, type, 7, values) < 0;
         }
-        at = body.end;
+        offset = body.end;
     }
-    Py_XDECREF(number_of_channel);
+    Py_XDECREF(channel_object);
     Py_XDECREF(route);
     Py_XDECREF(header);
     Py_XDECREF(tag);
-    return failed ? NULL : PyLong_FromUnsignedLongLong(at);
+    return failed ? NULL : PyLong_FromUnsignedLongLong(offset);
 }
 
-/* The frames of a delivery; NULL without an error if the record or its size is unusual. */
+/* Encode a delivery's frames. Return NULL with no exception if the record or its size is
+   unusual. */
 static PyObject *
-frames_of(unsigned channel, Octets consumer, uint64_t tag, int redelivered, Octets stored,
-          uint64_t frame_max)
+encode_delivery(unsigned channel, Span consumer, uint64_t tag, int redelivered, Span stored,
+                uint64_t frame_max)
 {
     if (stored.size < 6) {
         return NULL;
     }
-    uint64_t route_size = stored.octets[0] | (stored.octets[1] & 0x7F) << 8;
+    uint64_t route_size = stored.data[0] | (stored.data[1] & 0x7F) << 8;
     if (stored.size < 6 + route_size) {
         return NULL;
     }
-    const uint8_t *route = stored.octets + 2, *header = route + route_size + 4;
+    const uint8_t *route = stored.data + 2, *header = route + route_size + 4;
     uint64_t header_size = header[-4] | header[-3] << 8 | header[-2] << 16
                            | (uint64_t)header[-1] << 24;
     if (stored.size - 6 - route_size <= header_size) {
@@ -305,13 +314,14 @@ frames_of(unsigned channel, Octets consumer, uint64_t tag, int redelivered, Octe
     if (frames == NULL) {
         return NULL;
     }
-    uint8_t *to = (uint8_t *)PyBytes_AsString(frames);
-    to = put(put_head(to, METHOD, channel, method_size), consumer.octets, consumer.size);
-    to = put_number(put_number(to, tag, 8), (uint64_t)redelivered, 1);
-    to = put_number(put(to, route, route_size), FRAME_END, 1);
-    to = put(put_head(to, HEADER, channel, header_size), header, header_size);
-    to = put_head(put_number(to, FRAME_END, 1), BODY, channel, body_size);
-    put_number(put(to, header + header_size, body_size), FRAME_END, 1);
+    uint8_t *dest = (uint8_t *)PyBytes_AsString(frames);
+    dest = write_bytes(write_frame_header(dest, METHOD, channel, method_size), consumer.data,
+                       consumer.size);
+    dest = write_number(write_number(dest, tag, 8), (uint64_t)redelivered, 1);
+    dest = write_number(write_bytes(dest, route, route_size), FRAME_END, 1);
+    dest = write_bytes(write_frame_header(dest, HEADER, channel, header_size), header, header_size);
+    dest = write_frame_header(write_number(dest, FRAME_END, 1), BODY, channel, body_size);
+    write_number(write_bytes(dest, header + header_size, body_size), FRAME_END, 1);
     return frames;
 }
 
@@ -323,7 +333,7 @@ frame_delivery(PyObject *self, PyObject *const *args, Py_ssize_t count)
         return NULL;
     }
     unsigned channel = (unsigned)PyLong_AsUnsignedLong(args[1]);
-    Octets consumer = {(const uint8_t *)PyBytes_AsString(args[2]), (uint64_t)PyBytes_Size(args[2])};
+    Span consumer = {(const uint8_t *)PyBytes_AsString(args[2]), (uint64_t)PyBytes_Size(args[2])};
     uint64_t tag = PyLong_AsUnsignedLongLong(args[3]);
     int redelivered = PyObject_IsTrue(args[4]);
     uint64_t frame_max = PyLong_AsUnsignedLongLong(args[6]);
@@ -331,42 +341,45 @@ frame_delivery(PyObject *self, PyObject *const *args, Py_ssize_t count)
     if (PyErr_Occurred() || PyObject_GetBuffer(args[5], &record, PyBUF_SIMPLE) < 0) {
         return NULL;
     }
-    Octets stored = {record.buf, (uint64_t)record.len};
-    PyObject *frames = frames_of(channel, consumer, tag, redelivered, stored, frame_max);
+    Span stored = {record.buf, (uint64_t)record.len};
+    PyObject *frames = encode_delivery(channel, consumer, tag, redelivered, stored, frame_max);
     PyBuffer_Release(&record);
     int failed = frames == NULL ? PyErr_Occurred() != NULL : PyList_Append(args[0], frames) < 0;
-    PyObject *answer = failed ? NULL : PyBool_FromLong(frames != NULL);
+    PyObject *result = failed ? NULL : PyBool_FromLong(frames != NULL);
     Py_XDECREF(frames);
-    return answer;
+    return result;
 }
 
 static int
-learn(Module *module, PyObject *events, const char *name, Shape *shape, const char *const *slots)
+load_event_class(ModuleState *module, PyObject *events, const char *name, EventClass *event_class,
+                 const char *const *slots)
 {
-    shape->type = PyObject_GetAttrString(events, name);
-    for (int i = 0; shape->type != NULL && slots[i] != NULL; i++) {
-        shape->slots[i] = PyObject_GetAttrString(shape->type, slots[i]);
-        if (shape->slots[i] == NULL) {
+    event_class->type = PyObject_GetAttrString(events, name);
+    for (int i = 0; event_class->type != NULL && slots[i] != NULL; i++) {
+        event_class->slots[i] = PyObject_GetAttrString(event_class->type, slots[i]);
+        if (event_class->slots[i] == NULL) {
             return -1;
         }
-        module->set = (descrsetfunc)PyType_GetSlot(Py_TYPE(shape->slots[i]), Py_tp_descr_set);
+        module->set_slot =
+            (descrsetfunc)PyType_GetSlot(Py_TYPE(event_class->slots[i]), Py_tp_descr_set);
     }
-    return shape->type == NULL || module->set == NULL ? -1 : 0;
+    return event_class->type == NULL || module->set_slot == NULL ? -1 : 0;
 }
 
 static int
-start(PyObject *self)
+exec_module(PyObject *self)
 {
     static const char *const publish[] = {"channel", "route", "mandatory", "immediate", "header",
                                           "body", NULL};
     static const char *const delivery[] = {"channel", "consumer_tag", "delivery_tag",
                                            "redelivered", "route", "header", "body", NULL};
     static const char *const ack[] = {"channel", "delivery_tag", "multiple", NULL};
-    Module *module = PyModule_GetState(self);
+    ModuleState *module = PyModule_GetState(self);
     PyObject *events = PyImport_ImportModule("leveret.amqp.events");
-    int failed = events == NULL || learn(module, events, "Publish", &module->publish, publish) < 0
-                 || learn(module, events, "Delivery", &module->delivery, delivery) < 0
-                 || learn(module, events, "Ack", &module->ack, ack) < 0;
+    int failed = events == NULL
+                 || load_event_class(module, events, "Publish", &module->publish, publish) < 0
+                 || load_event_class(module, events, "Delivery", &module->delivery, delivery) < 0
+                 || load_event_class(module, events, "Ack", &module->ack, ack) < 0;
     Py_XDECREF(events);
     return failed ? -1 : 0;
 }
@@ -377,13 +390,13 @@ static PyMethodDef functions[] = {
     {0},
 };
 
-/* The classes live as long as the process, and so does the module. */
-static PyModuleDef_Slot slots[] = {{Py_mod_exec, (void *)start}, {0}};
+/* The module keeps its class references, since it lives as long as the process. */
+static PyModuleDef_Slot slots[] = {{Py_mod_exec, (void *)exec_module}, {0}};
 
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "leveret.amqp._messages",
-    .m_size = sizeof(Module),
+    .m_size = sizeof(ModuleState),
     .m_methods = functions,
     .m_slots = slots,
 };
