@@ -1,34 +1,34 @@
-# All that a developer or the continuous integration runs. `make help` lists it.
-# Everything needed is set up by the first target that needs it, see .ci/prepare.
+# The commands for developers and CI. `make help` lists them.
+# Each target installs what it needs on first use, see .ci/prepare.
 
 SHELL := /bin/bash
 VENV := .venv
 BIN := $(VENV)/bin
-# The tests start thousands of processes, and without its bytecode each would compile the product.
+# The tests start thousands of processes, and without cached bytecode each would recompile Leveret.
 unexport PYTHONDONTWRITEBYTECODE
-# A file of tests at a time on each core.
+# Run one test file at a time on each core.
 SHARED := -n auto --dist loadfile
-# Tests of clusters on the machine's own clock. Mostly they wait, so two files run at a time.
+# Cluster tests that run in real time. They mostly wait, so two files run at a time.
 CLUSTERS := tests/chaos tests/foreign tests/cluster
-# Long tests with a clock of their own. They get the processor time that the others leave.
+# Long tests with a simulated clock. They run at idle priority.
 SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
 	tests/consensus/test_simulation.py tests/consensus/test_idle_groups.py
 # .ci/stages.py sets REPORT, to count the tests.
 PYTEST = -m pytest -q $(REPORT)
 SLOWEST := --durations=15
-# All tests but these are unit tests.
+# All other tests are unit tests.
 NOT_UNIT := $(shell grep '^tests/' tests/not-unit.txt)
 NEWER := 3.12 3.13 3.14
-# What newer Pythons leave out: real processes, foreign clients, minutes of simulation.
+# Tests that newer Pythons skip: real processes, third-party clients and long simulations.
 NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
 	tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
 	$(patsubst %,tests/test_%.py,deploying docs layout package typing) \
 	$(patsubst %,tests/client/test_%.py,against_brokers blocking docstrings failover tls)
-# What touches every package that the product uses, in a minute: for other versions of these.
+# A one-minute selection that exercises every dependency, for testing other versions of them.
 QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/transport \
 	--ignore=tests/cli/test_cluster.py --ignore=tests/cli/test_node.py \
 	--ignore=tests/testing/test_plugin.py
-# Folders whose tests need packages for Node.
+# Folders whose tests need npm packages.
 NODE := docs/examples/amqplib tests/management/page
 
 .DEFAULT_GOAL := help
@@ -70,7 +70,7 @@ clusters: $(VENV)/.installed
 	$(BIN)/python $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder $(SLOWEST) $(CLUSTERS) \
 		$(SIMULATED:%=--ignore=%)
 
-# They limit their own processor time, and may wait long for it.
+# These tests limit their own CPU time. They may wait long for the CPU, so the timeout is off.
 simulated: $(VENV)/.installed
 	$(if $(shell command -v chrt),chrt --idle 0,nice -n 19) \
 		$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 $(SIMULATED)
@@ -78,12 +78,12 @@ simulated: $(VENV)/.installed
 chaos: $(VENV)/.installed ## faults against a cluster; pass options by ARGS="..."
 	$(BIN)/python -m chaos $(ARGS)
 
-# By the system's Python, as people run it: others are often built without optimisations.
+# Use the system's Python, as users do. Other Pythons are often built without optimisations.
 bench: ## measure Leveret beside RabbitMQ in 5 minutes, and save table and plot in the docs
 	.ci/prepare .venv-system $(or $(wildcard /usr/bin/python3),python3)
 	.venv-system/bin/python tests/benchmarks/bench_brokers.py --save docs/reference/figures.md $(ARGS)
 
-# Without Debian's chromium the pictures stay as they are.
+# Without Debian's chromium, the screenshots aren't updated.
 docs: $(VENV)/.installed $(NODE:%=%/node_modules/.installed) ## write the reference's tables, take the pictures, record the demo, check the pages, run their examples
 	$(BIN)/leveret config reference > docs/reference/configuration.md
 	$(BIN)/python -m tests.support.write_reference
@@ -105,7 +105,7 @@ upgrade: ## try the newest versions of what the tests use, and take them; of som
 quick: $(VENV)/.installed
 	$(BIN)/python $(PYTEST) $(SHARED) $(QUICK) tests/conformance/test_clients.py
 
-# The dependencies of each package in the oldest versions that it says it works with.
+# Test each package with the oldest dependency versions that it declares.
 quick-oldest: $(VENV)/oldest/.installed
 	PYTHONPATH=$(<D) $(BIN)/python $(PYTEST) $(SHARED) $(QUICK)
 
@@ -125,7 +125,7 @@ $(BIN)/python -m pip install --quiet --no-deps --target $(@D) --requirement $(@D
 touch $@
 endef
 
-# A version that is not on the PATH, or only as a shim that does not run, is left out.
+# Skip a Python version that isn't on the PATH, or is only a shim that doesn't run.
 unit-3.%:
 	@if python3.$* -c '' 2>/dev/null; then \
 		.ci/prepare .venv-3.$* python3.$* && .venv-3.$*/bin/python $(PYTEST) $(SHARED) tests \
@@ -134,7 +134,7 @@ unit-3.%:
 		echo "Python 3.$* isn't installed, so it isn't tested"; \
 	fi
 
-# There is only its source: without a C compiler and OpenSSL's headers its tests are skipped.
+# Proton has no wheel. Without a C compiler and OpenSSL's headers, its tests are skipped.
 $(VENV)/.proton: | $(VENV)/.installed
 	@echo "Compiling Qpid Proton, a client for AMQP 1.0"
 	@CFLAGS=-O0 $(BIN)/python -m pip install --quiet --disable-pip-version-check \
@@ -145,13 +145,13 @@ $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.
 		$(shell find nodes/leveret -name '*.c')
 	@.ci/prepare $(VENV)
 
-# In an environment of its own, which needs neither Leveret nor the packages of the tests.
+# The site generator has a separate environment, since it needs neither Leveret nor test packages.
 .venv-site/.installed: .ci/requirements-site.txt
 	@echo "Installing the site generator into $(@D)"
 	python3 -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
 	touch $@
 
-# Without node their tests are skipped and say so, therefore this never fails.
+# This never fails: without Node.js, the tests that need it are skipped with a reason.
 %/node_modules/.installed: %/package-lock.json .ci/prepare-node
 	.ci/prepare-node $*

@@ -19,17 +19,17 @@ BUILD = ROOT / "build"
 PAGE_LINK = re.compile(r"\]\(([\w/-]+\.md)\)")
 
 
-def title(page: str) -> str:
+def page_title(page: str) -> str:
     """Return the first heading of a page."""
     return (ROOT / page).read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 
 
-def menu() -> list[object]:
+def build_menu() -> list[object]:
     """Return a section for each heading of the index, with the pages that it links to."""
     sections: list[object] = [{"Leveret": "README.md"}, {"All pages": "docs/README.md"}]
     for section in (ROOT / "docs/README.md").read_text(encoding="utf-8").split("\n## ")[1:]:
         pages = dict.fromkeys(f"docs/{link}" for link in PAGE_LINK.findall(section))
-        sections.append({section.partition("\n")[0]: [{title(page): page} for page in pages]})
+        sections.append({section.partition("\n")[0]: [{page_title(page): page} for page in pages]})
     return [*sections, {"Changelog": "CHANGELOG.md"}]
 
 
@@ -42,7 +42,8 @@ def main() -> int:
     for name in ("README.md", "CHANGELOG.md", "LICENSE"):
         shutil.copy(ROOT / name, pages)
     settings = yaml.safe_load((ROOT / "docs/site.yml").read_text(encoding="utf-8"))
-    (BUILD / "mkdocs.yml").write_text(yaml.safe_dump({**settings, "nav": menu()}), encoding="utf-8")
+    settings["nav"] = build_menu()
+    (BUILD / "mkdocs.yml").write_text(yaml.safe_dump(settings), encoding="utf-8")
     command = [sys.executable, "-m", "zensical", "build", "--clean", "--strict"]
     path = (
         f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # ruff formats signatures

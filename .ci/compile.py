@@ -1,6 +1,6 @@
-"""Compiles the C modules for a wheel or an editable installation, if this machine can do that.
+"""Compiles the C modules for a wheel or an editable installation, if a compiler is available.
 
-Without a C compiler or Python's headers, the package has the same functions in Python only.
+Without a C compiler or Python's headers, the package uses the same functions in Python.
 hatchling calls this when it builds, see pyproject.toml. `CC=false` leaves the compiled modules out.
 """
 
@@ -25,10 +25,10 @@ MODULES = {
 
 
 class Compile(BuildHookInterface):
-    """Adds the compiled modules to what is built."""
+    """Adds the compiled modules to the build."""
 
     def initialize(self, version: str, build_data: dict[str, object]) -> None:
-        """Compile, and name the systems that the wheel is for."""
+        """Compile the modules, and set the wheel's platform tag."""
         self._folder = TemporaryDirectory()
         is_editable = version == "editable"
         compiled = {}
@@ -42,7 +42,7 @@ class Compile(BuildHookInterface):
                 subprocess.run(command, cwd=self.root, capture_output=True, check=True)
                 compiled[str(module)] = name
         if compiled and not is_editable:
-            # All that they take from the C library is older than glibc 2.17.
+            # The modules use only symbols that glibc 2.17 already has.
             platforms = [tag.platform for tag in sys_tags()]
             platform = next((p for p in platforms if p.startswith("manylinux_2_17_")), platforms[0])
             build_data["tag"] = f"cp311-abi3-{platform}"
@@ -50,5 +50,5 @@ class Compile(BuildHookInterface):
             build_data["force_include"] = compiled
 
     def finalize(self, version: str, build_data: dict[str, object], artifact_path: str) -> None:
-        """Remove what the wheel contains by now."""
+        """Delete the temporary build folder."""
         self._folder.cleanup()

@@ -1,6 +1,6 @@
-"""The package's description for an index: the README without pictures and links of the repository.
+"""Builds the package's description: the README without its relative images and links.
 
-They lead nowhere from an index's page. hatchling calls this when it builds, see pyproject.toml.
+They would be broken on a package index. hatchling calls this when it builds, see pyproject.toml.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from pathlib import Path
 
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
-PICTURE_OF_THE_REPOSITORY = re.compile(r"!\[[^\]]*\]\((?!https?:)[^)]+\)\n*")
-LINK_INTO_THE_REPOSITORY = re.compile(r"\[([^\]]+)\]\((?!https?:)[^)]+\)")
+RELATIVE_IMAGE = re.compile(r"!\[[^\]]*\]\((?!https?:)[^)]+\)\n*")
+RELATIVE_LINK = re.compile(r"\[([^\]]+)\]\((?!https?:)[^)]+\)")
 
 
 class Readme(MetadataHookInterface):
@@ -20,8 +20,8 @@ class Readme(MetadataHookInterface):
     def update(self, metadata: dict[str, object]) -> None:
         """Put the description into the metadata."""
         text = (Path(self.root) / "README.md").read_text(encoding="utf-8")
-        text = PICTURE_OF_THE_REPOSITORY.sub("", text)
+        text = RELATIVE_IMAGE.sub("", text)
         metadata["readme"] = {
             "content-type": "text/markdown",
-            "text": LINK_INTO_THE_REPOSITORY.sub(r"\1", text),
+            "text": RELATIVE_LINK.sub(r"\1", text),
         }

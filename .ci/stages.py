@@ -1,8 +1,8 @@
-"""Runs targets of the Makefile one after the other, also after a failure, and sums up their tests.
+"""Runs Makefile targets in order, even after a failure, and summarizes their test results.
 
     python .ci/stages.py [--background TARGET] TARGET...
 
-The background target runs beside the others, and its output is shown after theirs.
+The background target runs in parallel with the others, and its output is shown after theirs.
 The last line counts all tests. The exit code is 1 if any target failed.
 """
 
