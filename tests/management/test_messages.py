@@ -83,6 +83,31 @@ async def test_the_aliveness_test_fails_during_an_alarm(autojump_clock) -> None:
     assert "the broker did not answer within 10 s" == answer.json["reason"]
 
 
+async def test_messages_stay_held_when_the_leader_dies_during_a_call(
+    autojump_clock, monkeypatch
+) -> None:
+    real, asked = DirectChannel.get, []
+
+    async def get(*arguments: Any, **more: Any) -> Any:
+        asked.append(arguments)
+        if len(asked) == 3:
+            await here.cluster.kill(leader)
+        return await real(*arguments, **more)
+
+    async with managed(3) as here:
+        await here.api.call("PUT", "/api/queues/%2F/q", {"durable": True})
+        for number in range(5):
+            await here.api.call("POST", PUBLISH, MESSAGE | {"payload": str(number)})
+        leader = int((await here.api.get("/api/queues/%2F/q"))["leader"][-1])
+        api = here.nodes[leader % 3 + 1]
+        monkeypatch.setattr(DirectChannel, "get", get)
+        got = (await api.call("POST", GET, {"count": 4, "ackmode": "ack_requeue_false"})).fields
+        await trio.sleep(10)
+        left = await left_behind(api)
+
+    assert (["0", "1", "2", "3"], (1, 0, 0)) == ([one["payload"] for one in got], left)
+
+
 async def test_a_call_gets_no_more_than_memory_is_meant_for(autojump_clock, monkeypatch) -> None:
     monkeypatch.setattr(
         "leveret.management.operations.publishing.GET_BYTES_MAX", 2 * len("hare") + 1

@@ -25,8 +25,7 @@ from leveret.management.operations.rights import Tag, check_tag
 from leveret.management.operations.rows import Rows, one_of
 
 Handler = Callable[..., Awaitable[object]]
-"""Answers a call by None or an `Outcome`, which become a status, by an `HttpReply`, by `Rows`, or
-by what is sent as JSON."""
+"""Returns None or an `Outcome` for a bare status, an `HttpReply`, `Rows`, or any JSON value."""
 
 IN_BRACES: Final = re.compile(r"{(\w+)}")
 NAMES: Final = {"apply_to": "apply-to", "if_empty": "if-empty", "if_unused": "if-unused"}
@@ -55,6 +54,7 @@ class Route:
         """`about` is the text for the reference. See `Operation.route` for the other arguments."""
         self.places = tuple(" ".join(place.split()[-2:]) for place in places)
         tags = places[0].split()[:-2]
+        assert all(place.split()[:-2] == tags for place in places), "one function, one set of tags"
         self.is_open = tags == ["anonymous"]
         self._tags = [] if self.is_open else tags
         self.operation = operation

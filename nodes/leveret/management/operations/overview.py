@@ -1,4 +1,8 @@
-"""`overview`: every node with what it is and does, and how much there is in the cluster."""
+"""The cluster's nodes and totals, now and during the last 15 minutes.
+
+Each node records its own statistics, which are lost with it. So a node that serves the HTTP API
+regularly collects the statistics of all nodes, and keeps them in a `History`.
+"""
 
 from __future__ import annotations
 

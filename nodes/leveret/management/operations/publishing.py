@@ -1,4 +1,4 @@
-"""Publishing and getting single messages. This is meant for tests, not for regular traffic."""
+"""Publishing and getting single messages. This is for debugging, not for regular traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The asked node: its state, health, alarms, certificates and log."""
+"""The asked node: its state, health, alarms, certificates and log.
+
+The health checks of the HTTP API return 200 with `{"status": "ok"}`, or 503 with a reason.
+"""
 
 from __future__ import annotations
 
