@@ -33,13 +33,14 @@ from chaos.simulation.replicas import Ledger, NodeProcess, WatchedReplicas, watc
 from leveret.broker import passwords
 from leveret.broker.queues.leader import stream_lead, tracker
 from leveret.consensus import NEWEST_FORMAT
-from leveret.node.configuration.protocols import AmqpSection, StreamSection
 from leveret.node.configuration.sections import (
+    AmqpSection,
     ConsensusSection,
     NodeConfig,
     NodeSection,
     PeersSection,
     StorageSection,
+    StreamSection,
 )
 from leveret.node.configuration.units import Member
 from leveret.node.endpoints import Endpoints

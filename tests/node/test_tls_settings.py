@@ -12,8 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from hypercorn import protocol
 
 from leveret.client import AuthenticationRefused, connect
-from leveret.node.configuration.protocols import AmqpSection
-from leveret.node.configuration.sections import SETTINGS
+from leveret.node.configuration.sections import SETTINGS, AmqpSection
 from leveret.node.tls import server_context
 from leveret.testing import broker
 from tests.management.test_server import call, port_of

@@ -14,8 +14,7 @@ from leveret.broker.passwords import hash_as_rabbitmq
 from leveret.catalog import Catalog, CatalogMachine, ChangeRefused
 from leveret.catalog import commands as c
 from leveret.catalog.model import PasswordHash
-from leveret.node.configuration.protocols import AmqpSection
-from leveret.node.configuration.sections import NodeConfig
+from leveret.node.configuration.sections import AmqpSection, NodeConfig
 from leveret.node.members.membership import Membership
 from leveret.server.environment import Outside
 from leveret.server.startup import client_urls, register, unless_stopped

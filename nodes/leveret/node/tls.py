@@ -15,7 +15,7 @@ from .configuration.text_files import problem_with
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from .configuration.protocols import AmqpSection
+    from .configuration.sections import AmqpSection
 
 log = logging.getLogger(__name__)
 

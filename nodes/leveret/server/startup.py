@@ -27,8 +27,7 @@ from leveret.catalog.commands import (
 )
 from leveret.consensus import Replicas
 from leveret.management.operations.changes import refused
-from leveret.node.configuration.protocols import AmqpSection
-from leveret.node.configuration.sections import NodeConfig, is_any
+from leveret.node.configuration.sections import AmqpSection, NodeConfig, is_any
 from leveret.node.definitions.contents import (
     Definitions,
     DefinitionsError,

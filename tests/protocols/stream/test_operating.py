@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from leveret.cli.local import nodes as local
 from leveret.client import Misuse, SuperStream, connect
-from leveret.node.configuration.protocols import StreamSection
+from leveret.node.configuration.sections import StreamSection
 from leveret.protocols.stream import frames
 from leveret.protocols.stream.frames import Code
 from leveret.transport import Address

@@ -22,7 +22,7 @@ from leveret.cli.local.terminal import pressed_keys
 from leveret.cli.local.traffic import Traffic
 from leveret.cli.local.watch import Watch
 from leveret.cli.welcome import cluster_welcome
-from leveret.node.configuration.protocols import AMQP_PORT
+from leveret.node.configuration.sections import AMQP_PORT
 from leveret.node.machine.folder import FolderUnusable, hold_folder
 
 COUNTS_EVERY_S = 5.0

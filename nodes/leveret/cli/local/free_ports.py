@@ -6,7 +6,7 @@ import errno
 import socket
 from collections.abc import Callable, Iterable
 
-from leveret.node.configuration.protocols import AMQP_PORT
+from leveret.node.configuration.sections import AMQP_PORT
 from leveret.transport.identity import Address
 
 PRIVILEGED_BELOW = 1024

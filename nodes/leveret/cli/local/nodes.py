@@ -28,8 +28,7 @@ from leveret.cli.exits import (
 from leveret.cli.local.children import NODE_PROGRAM, POLL_S, Child, State, stop_children
 from leveret.cli.local.free_ports import free_port, trouble_with
 from leveret.cli.welcome import url_of
-from leveret.node.configuration.protocols import StreamSection
-from leveret.node.configuration.sections import SETTINGS, environment_name
+from leveret.node.configuration.sections import SETTINGS, StreamSection, environment_name
 from leveret.transport.identity import Address
 from leveret.transport.security import new_token, write_private
 
