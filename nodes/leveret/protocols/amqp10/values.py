@@ -350,6 +350,8 @@ def encode(value: object) -> bytes:
     Raises:
         TypeError, ValueError: AMQP has no such value.
     """
+    if value is None:
+        return b"\x40"
     return _ENCODERS.get(type(value), _encode_other)(value)
 
 
@@ -406,7 +408,6 @@ _NUMBERS: Final[dict[type, tuple[int, Struct]]] = {
 # One lookup by exact type is several times as fast as a chain of `isinstance` checks.
 _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     **dict.fromkeys((*_NUMBERS, Char, UUID, Decimal, Array), _encode_wide),
-    type(None): lambda _: b"\x40",
     bool: lambda value: b"\x41" if value else b"\x42",
     int: partial(_encode_integer, 0x55, -128, 127),
     Int: partial(_encode_integer, 0x54, -128, 127),

@@ -41,6 +41,7 @@ FILTERS_MAX: Final = 16_384
 """In one SUBSCRIBE or UNSUBSCRIBE: more than a client may have subscriptions."""
 
 _PUBLISH: Final = 3
+_PING: Final = PingReq()
 _ACKNOWLEDGEMENTS: Final[dict[int, type[PubAck | PubRec | PubRel | PubComp]]] = {
     4: PubAck,
     5: PubRec,
@@ -154,6 +155,8 @@ class Decoder:
                 return at
             if first >> 4 == _PUBLISH:
                 packets.append(self._publish(first, data, begin, stop))
+            elif first == 0xC0 and not size:
+                packets.append(_PING)  # one read can contain 32,768 of them
             else:
                 packets.append(self._packet(first >> 4, Reader(data, begin, stop)))
             at = stop
@@ -240,7 +243,7 @@ class Decoder:
                 raise MqttError(Reason.PROTOCOL_ERROR, "UNSUBSCRIBE has no topic filter")
             packet = Unsubscribe(packet_id, filters)
         elif kind == 12:
-            packet = PingReq()
+            packet = _PING
         else:
             reason, found = 0, {}
             if is_v5 and reader.left:

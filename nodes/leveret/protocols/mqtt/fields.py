@@ -258,7 +258,8 @@ def properties(values: Properties) -> bytes:
         for one in value if isinstance(value, list) else (value,):
             parts.append(bytes((name,)))
             if isinstance(one, tuple):
-                parts += [binary(text.encode()) for text in one]
+                key, text = one[0].encode(), one[1].encode()
+                parts += (len(key).to_bytes(2), key, len(text).to_bytes(2), text)
             elif isinstance(one, str):
                 parts.append(binary(one.encode()))
             elif isinstance(one, bytes):

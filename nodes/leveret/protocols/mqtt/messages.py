@@ -238,11 +238,14 @@ def _users_of(headers: Mapping[str, Value]) -> list[tuple[str, str]]:
     for name, value in headers.items():
         if name.startswith(_TAKEN):
             continue
+        clean_name, name_size = _clean(name), len(name)
         for one in value if isinstance(value, list) else [value]:
             count += 1
-            if (text := _text_of(one)) is not None and _fits(text):
-                users.append((_clean(name), _clean(text)))
-                size_bytes += len(name) + len(text)
+            text = _text_of(one)
+            # A character takes at most 4 bytes, so a short text always fits.
+            if text is not None and ((size := len(text)) <= OCTETS_MAX // 4 or _fits(text)):
+                users.append((clean_name, _clean(text)))
+                size_bytes += name_size + size
             if count > PROPERTIES_MAX or size_bytes > USERS_BYTES_MAX:
                 return [(CONVERSION_ERROR, "the headers were left out: they have too many values")]
     return users
@@ -268,6 +271,8 @@ def _fits(text: str) -> bool:
 
 def _clean(text: str) -> str:
     """Return a text that MQTT can carry."""
+    if text.isascii() and "\0" not in text:
+        return text
     return (
         text.encode("utf-8", "surrogateescape").decode("utf-8", "replace").replace("\0", "\ufffd")
     )
