@@ -77,6 +77,7 @@ def save(run: Run, verdict: Verdict, events: Sequence[Event], *, below: Path | N
         "mistake": plan.mistake,
         "broker": plan.broker,
         "soak": plan.is_soak,
+        "written": plan.is_written,
         "limits": asdict(plan.limits),
         "failures": run.failures,
         "trouble": dict(run.clients.trouble),
@@ -125,6 +126,7 @@ def load(folder: Path) -> tuple[Plan, list[str], list[Event]]:
             saved["mistake"],
             saved.get("broker", "leveret"),
             is_soak=saved.get("soak", False),
+            is_written=saved.get("written", False),
             hosts=saved.get("hosts"),
         )
         return plan, saved["failures"], ordered(read(folder / COMPRESSED))

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from leveret.client.blocking import connect
-from leveret.tasks import App, AsyncResult, clock, replies, states
+from leveret.tasks import App, AsyncResult, clock, states
+from leveret.tasks.endpoint import replies
 from leveret.tasks.endpoint.awaiting import in_thread
 from leveret.tasks.endpoint.batch import LOT_MAX, Batch
 from leveret.tasks.endpoint.postbox import STREAM

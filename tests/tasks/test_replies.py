@@ -3,7 +3,8 @@
 import pytest
 
 from leveret.client import Properties
-from leveret.tasks import App, replies, states
+from leveret.tasks import App, states
+from leveret.tasks.endpoint import replies
 from leveret.tasks.endpoint.replies import Meta
 from leveret.tasks.ids import new_id
 

@@ -512,9 +512,9 @@ class Model:
 
     def remove_vhost(self, vhost: VirtualHost) -> None:
         """Remove an empty virtual host."""
-        assert not self._exchanges.pop(vhost.name)
-        assert not self._queues.pop(vhost.name)
-        assert not self._policies.pop(vhost.name)
+        for table in (self._exchanges, self._queues, self._policies):
+            assert not table[vhost.name]
+            del table[vhost.name]
         del self._vhosts[vhost.name]
 
     def put_user(self, user: User) -> None:

@@ -242,10 +242,6 @@ def encoded(value: object) -> bytes:
         raise ProcessingFailed(f"the result cannot be written as JSON: {error}") from None
 
 
-def _kind(content_type: str | None) -> str:
-    return (content_type or "").partition(";")[0].strip().lower()
-
-
 def is_msgpack(content_type: str | None) -> bool:
     """Say whether a content type is one of MessagePack."""
     return kind_of(content_type) in MSGPACK

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import click
 import msgspec
@@ -24,6 +24,8 @@ from .operation import Terminal, VirtualHost, Word, operation
 from .parts import NodeParts
 from .queues.leaders import no_queue
 from .rights import IN_VHOSTS
+
+SUBJECT: Final = "Messages"
 
 
 class WaySeen(msgspec.Struct, frozen=True, kw_only=True):

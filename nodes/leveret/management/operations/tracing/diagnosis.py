@@ -19,6 +19,8 @@ from leveret.management.operations.parts import NodeParts
 from leveret.management.operations.queues.leaders import act_here, no_queue
 from leveret.management.operations.rights import IN_VHOSTS
 
+SUBJECT: Final = "Messages"
+
 LOOKS: Final = 20
 PAUSE_S: Final = 0.05
 """A node looks so often, with this pause in between."""

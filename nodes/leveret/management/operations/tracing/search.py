@@ -23,6 +23,8 @@ from leveret.management.operations.queues.messages import BODY_BYTES_MAX, Messag
 from leveret.management.operations.rights import OnQueues
 from leveret.node.configuration.units import SECONDS, SIZE
 
+SUBJECT: Final = "Messages"
+
 SEARCH_FOR_S: Final = 1.0
 """One request searches for this long; the next one continues."""
 CRITERION_MAX: Final = 1_000

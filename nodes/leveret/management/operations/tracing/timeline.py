@@ -24,6 +24,8 @@ from leveret.transport import NodeId
 
 from .steps import Step, in_order, is_about, is_outcome, parent_of, run_of, step_of, summary
 
+SUBJECT: Final = "Messages"
+
 STEPS_MAX: Final = 500
 """If there are more steps, a timeline has the newest ones."""
 TASKS_MAX: Final = 50
