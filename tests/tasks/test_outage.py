@@ -94,7 +94,7 @@ async def test_a_worker_stops_though_its_broker_is_gone(leveret_broker, autojump
             made.stop()
 
 
-async def test_a_task_runs_once_if_its_node_dies_before_storing_it(
+async def test_a_task_runs_once_if_its_node_dies_before_its_log_has_it(
     leveret_broker, autojump_clock, monkeypatch
 ):
     app, runs = farm(), []
@@ -110,7 +110,7 @@ async def test_a_task_runs_once_if_its_node_dies_before_storing_it(
             patch.setattr(Intake, "_submit_runs", lambda *_: None)
             nursery.start_soon(note.send, "second")
             await trio.sleep(1)
-            assert ["first", "second"] == runs
+            assert ["first"] == runs
         await leveret_broker.restart()
         await trio.sleep(10)
         await note.send("third")
